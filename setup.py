@@ -1,7 +1,7 @@
 """Builds the package. With SHARDKV_COMPILE=1 it also compiles the modules that `shardkv.compiled` names.
 
-A checkout has symbolic links in `shardkv/` to the folders in `LINKED`. A zip, an sdist and some clones have not. So a build
-reads the folders themselves. Only those who work in the source need the links, and get them here.
+A checkout has symbolic links in `shardkv/` to the folders in `LINKED`. A zip, an sdist and some clones have not. So a
+build reads the folders themselves. Only those who work in the source need the links, and get them here.
 """
 
 import os

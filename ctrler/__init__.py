@@ -1,12 +1,12 @@
 """The controllers, which keep the configuration and move shards between groups (MIT 6.5840 lab 5, "shardctrler").
 
 The *configuration* says which group owns each shard. A *change*, such as a join, a leave or a move, leads to the next
-configuration, and has the same number, `num`. The controllers are the peers of group 0. Their state machine is an ordinary
-key/value store, whose entries are called *records* here. The peer that leads the group runs the `Controller`.
+configuration, and has the same number, `num`. The controllers are the peers of group 0. Their state machine is an
+ordinary key/value store, whose entries are called *records* here. The peer that leads the group runs the `Controller`.
 
-**The rule**: a change begins with a conditional put of the record `next`, which is called *posting* the change. If several
-changes compete, this put decides which of them happens. From then on any controller can finish the change. Leadership only
-decides who does the work, so nothing breaks if two controllers work at the same time.
+**The rule**: a change begins with a conditional put of the record `next`, which is called *posting* the change. If
+several changes compete, this put decides which of them happens. From then on any controller can finish the change.
+Leadership only decides who does the work, so nothing breaks if two controllers work at the same time.
 
 A usual change passes through these modules, in this order:
 
@@ -52,13 +52,15 @@ The remaining modules do other work:
 
 Terms of a change:
 
-* A *request id* (`request`) is random, and chosen by the client. A repeat with the same id gets the first one's outcome.
-* A shard moves from its *source* group to its *target* group, in *pages*, one per call. The target's *position* says where
-  the copy continues, and a *probe* asks for it.
+* A *request id* (`request`) is random, and chosen by the client. A repeat with the same id gets the first one's
+  outcome.
+* A shard moves from its *source* group to its *target* group, in *pages*, one per call. The target's *position* says
+  where the copy continues, and a *probe* asks for it.
 * The source *freezes* the shard: it stops serving it, so clients wait. It replies with a *summary* of the contents. The
   target *installs* the shard: it checks its copy against the summary, and serves it.
-* A *live copy* begins while the source still serves the shard. *Patches* send the keys again that change meanwhile. If it
-  cannot catch up, it *falls back*: the shard is frozen for the rest. The *freeze limit* bounds the frozen bytes per group.
+* A *live copy* begins while the source still serves the shard. *Patches* send the keys again that change meanwhile. If
+  it cannot catch up, it *falls back*: the shard is frozen for the rest. The *freeze limit* bounds the frozen bytes per
+  group.
 * After a cancel, the source *keeps* the shard: it serves it again.
 * The *cleanup* follows a change. Each of its *tasks* tells a group to delete a leftover copy, or to keep a shard.
 
@@ -70,9 +72,9 @@ Terms of groups and disasters:
   *epoch*, the controllers' generation number. Groups refuse controllers of a lower epoch than they have seen.
 * A *recovery* gives the shards of lost groups to other groups. The operator's command `shardkv recover` sends the keys.
 * A *repair* is a change that does not follow from the configuration before it: a rebuild or a recovery.
-* A *retired* group is given up forever: the controllers never call it again, and its number is not used again. A group is
-  *left out* if the last rebuild went on without it. It may still come back for another rebuild, until a recovery retires
-  it. Retired and left out groups are both called *lost*.
+* A *retired* group is given up forever: the controllers never call it again, and its number is not used again. A group
+  is *left out* if the last rebuild went on without it. It may still come back for another rebuild, until a recovery
+  retires it. Retired and left out groups are both called *lost*.
 
 This package imports `shardkv`, whose clients it uses, and the packages below that.
 """

@@ -1,7 +1,7 @@
 """`ControllerClient`, which sends requests to the controllers, and the types of their replies.
 
-The functions at the end make the calls that only our own commands need, such as a rebuild. `shardkv.ctrler.methods` shows
-what each request and reply looks like on the network.
+The functions at the end make the calls that only our own commands need, such as a rebuild. `shardkv.ctrler.methods`
+shows what each request and reply looks like on the network.
 """
 
 from __future__ import annotations
@@ -207,8 +207,8 @@ def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
 def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
     """Choose what to cancel if the operator names no change.
 
-    Returns the number of the running change, or else the request id of the only unfinished recovery. Raises `Refused` if
-    no change runs and there is not exactly one such recovery.
+    Returns the number of the running change, or else the request id of the only unfinished recovery. Raises `Refused`
+    if no change runs and there is not exactly one such recovery.
     """
     if status["next"] != status["current"]:
         return int(status["next"])
@@ -222,9 +222,9 @@ def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
 class ControllerClient:
     """A client that reads and changes the configuration. It finds the leading controller, and retries its calls.
 
-    Every call has a deadline in seconds; None means forever. At the deadline, a call raises `Unavailable`. A change, such
-    as a join, raises `Maybe` instead, because it may still be carried out. In that case send it again with the same
-    `request` id, ask about it with `request_state`, or `cancel` it. A cancel can raise `Maybe`, too.
+    Every call has a deadline in seconds; None means forever. At the deadline, a call raises `Unavailable`. A change,
+    such as a join, raises `Maybe` instead, because it may still be carried out. In that case send it again with the
+    same `request` id, ask about it with `request_state`, or `cancel` it. A cancel can raise `Maybe`, too.
     """
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:
@@ -317,9 +317,9 @@ class ControllerClient:
         request: bytes | None = None,
         deadline_s: float | None = CHANGE_DEADLINE_S,
     ) -> int:
-        """Add groups to the cluster, and wait until they have received their share of the shards. `groups` maps each group
-        number to the addresses of its peers. Returns the number of the new configuration. Raises `Refused`, for example if
-        a group is a member already."""
+        """Add groups to the cluster, and wait until they have received their share of the shards. `groups` maps each
+        group number to the addresses of its peers. Returns the number of the new configuration. Raises `Refused`, for
+        example if a group is a member already."""
         return await self._change(ControllerMethod.JOIN, [_encode_groups(groups)], request, deadline_s)
 
     async def leave(
@@ -356,10 +356,10 @@ class ControllerClient:
 
         Without `request`, cancel the running change, or else the only unfinished recovery.
 
-        Returns the number of the configuration that the change leads to, or 0 if it had not begun. The call does not wait
-        for shards to return: the change has ended when `status` says that no change runs. With `accept_loss`, a shard
-        returns to its old group even if its new group is unreachable and may have accepted writes. Raises `Refused` if
-        there is no such change.
+        Returns the number of the configuration that the change leads to, or 0 if it had not begun. The call does not
+        wait for shards to return: the change has ended when `status` says that no change runs. With `accept_loss`, a
+        shard returns to its old group even if its new group is unreachable and may have accepted writes. Raises
+        `Refused` if there is no such change.
         """
         wanted: bytes | int | None = request
         if wanted is None:  # name the change, or a repeat of this call could cancel the next one
@@ -377,11 +377,13 @@ class ControllerClient:
         await self._call(ControllerMethod.FORGET, [gid], 0, deadline_s)
 
     async def tokens(self, *, deadline_s: float | None = DEADLINE_S) -> tuple[Grant, ...]:
-        """List the access tokens that the cluster accepts, each with its name, role and hash, but not the token itself."""
+        """List the access tokens that the cluster accepts, each with its name, role and hash, but not the token
+        itself."""
         return grants_of(await self._call(ControllerMethod.TOKENS, [], 1, deadline_s))
 
     async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = DEADLINE_S) -> None:
-        """Make the cluster accept an access token. Only its hash is sent. Raises `Refused` if another token has the name."""
+        """Make the cluster accept an access token. Only its hash is sent. Raises `Refused` if another token has the
+        name."""
         await self._call(ControllerMethod.GRANT, [name, token.verifier, int(role)], 0, deadline_s)
 
     async def withdraw(self, name: str, *, deadline_s: float | None = DEADLINE_S) -> None:
@@ -436,8 +438,8 @@ async def rebuild(
 ) -> int:
     """Ask for a rebuild, and return the number of the new configuration.
 
-    The controllers ask `groups` and any others that they learn of, but do not wait for those in `lost`. Raises `Refused`,
-    `Maybe` or `Unavailable`, and may be called again after each.
+    The controllers ask `groups` and any others that they learn of, but do not wait for those in `lost`. Raises
+    `Refused`, `Maybe` or `Unavailable`, and may be called again after each.
     """
     args = [client.request_id(), _encode_peers(groups), sorted(lost)]
     return version_number_of(
@@ -458,7 +460,8 @@ async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_
 
 
 async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> Overview:
-    """Return the controllers' `Overview`, which is empty if their release lacks it. Raises `Unavailable` or `Refused`."""
+    """Return the controllers' `Overview`, which is empty if their release lacks it. Raises `Unavailable` or
+    `Refused`."""
     reply = decode_reply(await client._ask(ControllerMethod.OVERVIEW, [], deadline_s), 4)
     if reply.code is Code.BAD_REQUEST:
         return Overview("", "", {}, ())
@@ -477,8 +480,8 @@ async def retire(
 ) -> None:
     """Retire the groups `gids`, as the first step of a recovery (`shardkv.ctrler.recovery`).
 
-    `arrived` has the moves into them that are known to have finished, as (shard, num). The controllers store `asked`, to
-    refuse conflicting recoveries. Raises `Refused` or `Unavailable`, and may be called again.
+    `arrived` has the moves into them that are known to have finished, as (shard, num). The controllers store `asked`,
+    to refuse conflicting recoveries. Raises `Refused` or `Unavailable`, and may be called again.
     """
     await client._call(
         ControllerMethod.RETIRE,
@@ -491,8 +494,8 @@ async def retire(
 async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes) -> int:
     """Ask for a recovery of retired groups, and return the number of the new configuration. Raises `Refused`.
 
-    The call waits without a deadline until the recovery has ended, so another task must send the shards to their targets
-    meanwhile. It may be repeated with the same `request`.
+    The call waits without a deadline until the recovery has ended, so another task must send the shards to their
+    targets meanwhile. It may be repeated with the same `request`.
     """
     held = [list(item) for item in sorted(order.held.items())]
     args = [request, list(order.lost), _encode_peers(order.new_groups), order.highest, held, order.text]

@@ -1,7 +1,7 @@
 """One attempt to move all shards of a change, with a method for each kind of change.
 
-An attempt stores no result. If the change is cancelled or a group gets new addresses, the attempt raises `ChangeOutdated`.
-The controller then reads the store again, and makes a new attempt.
+An attempt stores no result. If the change is cancelled or a group gets new addresses, the attempt raises
+`ChangeOutdated`. The controller then reads the store again, and makes a new attempt.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ class Attempt:
     async def move_shards(self) -> set[int]:
         """Move the shards of a join, leave or move. Return those that stay at their sources, usually none.
 
-        Shards stay only when the last group leaves: if any shard that would have no owner still holds keys, all such shards
-        stay.
+        Shards stay only when the last group leaves: if any shard that would have no owner still holds keys, all such
+        shards stay.
         """
         if len(self._moves) > MAX_CONCURRENT_MOVES:
             await self._prepare_large_change()
@@ -115,9 +115,10 @@ class Attempt:
         if any(move.source is not None for move in self._moves):
             self._moves = await self._sizes.frozen_first(self._moves)
             return
-        # Each write of the record `next` has the whole configuration, so these shards share one write. Probe them first:
-        # a target that refuses the probe of a recorded shard would also refuse to withdraw it, and the change could not be
-        # cancelled. This is not done if other shards are copied, because a frozen shard would wait for these probes.
+        # Each write of the record `next` has the whole configuration, so these shards share one write. Probe them
+        # first: a target that refuses the probe of a recorded shard would also refuse to withdraw it, and the change
+        # could not be cancelled. This is not done if other shards are copied, because a frozen shard would wait for
+        # these probes.
         await self._for_each(self._moves, self._mover.probe)
         self._stored.expect_installs(move.shard for move in self._moves)
 
@@ -214,8 +215,8 @@ class Attempt:
     async def _skip_lost_versions(self, repairs: Repairs) -> None:
         """Keep a cancelled change from making keys reuse their versions.
 
-        A shard may return to its source although its retired target has accepted writes. The source must then give higher
-        versions than the target can have used.
+        A shard may return to its source although its retired target has accepted writes. The source must then give
+        higher versions than the target can have used.
         """
         change, num = self._change, self._num
         skipped = set(repairs.retired)

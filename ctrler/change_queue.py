@@ -1,7 +1,7 @@
 """The leading controller's queue of requested changes, which run one at a time.
 
-A client repeats its request until it gets a reply, so many calls can ask for one change. The queue keeps them together, and
-all of them get the same reply. The queue exists only in memory: after a failover, the clients ask the new leader.
+A client repeats its request until it gets a reply, so many calls can ask for one change. The queue keeps them together,
+and all of them get the same reply. The queue exists only in memory: after a failover, the clients ask the new leader.
 
 This module does no I/O and has no clock. `service` and `leader_loop` pass in the time, and send the replies.
 """
@@ -83,9 +83,9 @@ class AddResult(NamedTuple, Generic[CallT]):
 class ChangeQueue(Generic[CallT]):
     """The requested changes, each from its first call until its reply.
 
-    A change *waits* at first. From there it either *runs* (`start_next`) or is *being cancelled* (`start_cancel`), until
-    `finish` removes it. At most one change runs. `is_gone(call)` says whether the client of a call has disconnected. Each
-    `now` is in seconds of the same clock.
+    A change *waits* at first. From there it either *runs* (`start_next`) or is *being cancelled* (`start_cancel`),
+    until `finish` removes it. At most one change runs. `is_gone(call)` says whether the client of a call has
+    disconnected. Each `now` is in seconds of the same clock.
     """
 
     def __init__(self, is_gone: Callable[[CallT], bool]) -> None:
@@ -145,7 +145,8 @@ class ChangeQueue(Generic[CallT]):
         return bool(self._waiting)
 
     def is_wanted(self, change: QueuedChange[CallT], now: float) -> bool:
-        """Return whether the change was asked for within `ABANDONED_AFTER_S`, and one of its clients is still connected.
+        """Return whether the change was asked for within `ABANDONED_AFTER_S`, and one of its clients is still
+        connected.
 
         Clients repeat their request until they get a reply, so a long silence means that they have given up.
         """
@@ -156,7 +157,8 @@ class ChangeQueue(Generic[CallT]):
         return next((change for change in self._waiting if change.request.request_id == request_id), None)
 
     def waiting_ids(self, now: float) -> list[bytes]:
-        """Return the request ids of the waiting changes that a client still wants, in the order in which they will run."""
+        """Return the request ids of the waiting changes that a client still wants, in the order in which they will
+        run."""
         return [change.request.request_id for change in self._waiting if self.is_wanted(change, now)]
 
     def knows(self, request_id: bytes) -> bool:

@@ -30,7 +30,8 @@ CLEANUP_TASK_TIMEOUT_S = 1.0
 
 
 class Cleaner:
-    """The worker of the cleanup. What it cannot do now stays in the record `cleaned`, for any controller to do later."""
+    """The worker of the cleanup. What it cannot do now stays in the record `cleaned`, for any controller to do
+    later."""
 
     def __init__(self, records: Records, directory: GroupDirectory, repairs: Callable[[], Repairs]) -> None:
         self._records = records
@@ -49,13 +50,14 @@ class Cleaner:
         return (CleanupRecord(0, frozenset()) if value is None else unpack_cleanup(value)), version
 
     async def clean(self, current: int | None = None, *, after_change: bool = False) -> bool:
-        """Clean up the changes up to `current`, and do the tasks that earlier cleanups left. Return whether all are done.
+        """Clean up the changes up to `current`, and do the tasks that earlier cleanups left. Return whether all are
+        done.
 
         None stands for the current configuration.
 
         A group that does not answer does not delay the others, and its tasks are stored for the next call. Pass
-        `after_change` directly after a change: the cleaner then reuses that change's clients, and skips groups that were
-        unreachable before.
+        `after_change` directly after a change: the cleaner then reuses that change's clients, and skips groups that
+        were unreachable before.
         """
         if not after_change:
             self.unreachable.clear()
@@ -82,7 +84,8 @@ class Cleaner:
         return True
 
     async def _tasks_for_change(self, num: int) -> set[CleanupTask]:
-        """Return a task for each shard that change `num` took from a group, which tells that group to delete its copy."""
+        """Return a task for each shard that change `num` took from a group, which tells that group to delete its
+        copy."""
         old, new = await self._config(num - 1), await self._config(num)
         pairs = enumerate(zip(old.shards, new.shards, strict=True))
         return {
@@ -127,7 +130,8 @@ class Cleaner:
             await self.change_tasks(lambda known: known | tasks)
 
     async def change_tasks(self, change: Callable[[frozenset[CleanupTask]], frozenset[CleanupTask]]) -> None:
-        """Replace the stored tasks by `change(tasks)`. After a failed or unconfirmed write, `change` is called again."""
+        """Replace the stored tasks by `change(tasks)`. After a failed or unconfirmed write, `change` is called
+        again."""
         while True:
             cleanup, version = await self.read_cleanup()
             now = cleanup._replace(tasks=change(cleanup.tasks))
@@ -158,7 +162,8 @@ class Cleaner:
         return done
 
     async def forget(self, gid: int) -> None:
-        """Drop the tasks of a group that is gone forever. Raises `Refused` for a member, which may have to keep a shard."""
+        """Drop the tasks of a group that is gone forever. Raises `Refused` for a member, which may have to keep a
+        shard."""
         if gid in (await self._records.read_state()).members:
             raise Refused(f"group {gid} is a member of the configuration: it must leave first")
         await self.change_tasks(lambda tasks: frozenset(task for task in tasks if task.gid != gid))

@@ -281,16 +281,16 @@ class ConfigStore(Protocol):
     async def get(self, key: str, *, newest: bool = True) -> Versioned:
         """Return the value and version of `key`. Raises `NoKey`, or `Unavailable` if the store cannot answer.
 
-        With `newest=False`, no majority need confirm the read. It is then cheaper and may be stale, but it is never older
-        than the previous read through this object.
+        With `newest=False`, no majority need confirm the read. It is then cheaper and may be stale, but it is never
+        older than the previous read through this object.
         """
         ...
 
     async def put(self, key: str, value: bytes, version: int) -> int:
         """Store the value if the key has this `version` (0 if it must not exist), and return the new version.
 
-        If it raises `VersionMismatch`, `NoKey` or `Unavailable`, nothing was written. If it raises `Maybe`, the outcome is
-        unknown, and the caller must read the key again.
+        If it raises `VersionMismatch`, `NoKey` or `Unavailable`, nothing was written. If it raises `Maybe`, the outcome
+        is unknown, and the caller must read the key again.
         """
         ...
 

@@ -4,8 +4,8 @@ A change has these steps:
 
 1. **Post** it: a conditional put of the record `next`. If several controllers try, one of them succeeds.
 2. **Move** its shards, each on its own (`shardkv.ctrler.attempt`).
-3. **Record** the result in the history (`config/<num>`), and the outcome for the client that asked. If shards stay at their
-   sources, tell those to serve them again.
+3. **Record** the result in the history (`config/<num>`), and the outcome for the client that asked. If shards stay at
+   their sources, tell those to serve them again.
 4. **Put it in force**: a conditional put of the record `current`.
 5. **Clean up**: delete the shards at their old groups (`shardkv.ctrler.cleanup`).
 
@@ -14,9 +14,9 @@ the next one sees from the records what is missing, and finishes it. A controlle
 no harm: its puts fail, and the groups refuse its old numbers.
 
 **A cancelled change** leaves some or all of its shards at their old groups. A change is cancelled if an operator asks
-for it, if a group does not accept its new shards or has lost its old ones, or if a shard that still holds keys would belong
-to nobody. `shardkv.ctrler.moves` decides for each shard where it stays. The first controller that writes `config/<num>`
-decides for the whole change, and all others follow it.
+for it, if a group does not accept its new shards or has lost its old ones, or if a shard that still holds keys would
+belong to nobody. `shardkv.ctrler.moves` decides for each shard where it stays. The first controller that writes
+`config/<num>` decides for the whole change, and all others follow it.
 """
 
 from __future__ import annotations
@@ -127,12 +127,12 @@ class Controller:
     * `shards` is the cluster's number of shards, and `cluster` is its id.
     * `now` is the clock for the ages in `status`, in seconds. `wall_ms` is the clock for the times in the history.
     * `page_bytes` says about how much of a shard is copied in one call.
-    * `cleans` says whether a change also deletes the moved shards at their old groups before it returns. If it is false,
-      call `cleaner.clean` afterwards.
+    * `cleans` says whether a change also deletes the moved shards at their old groups before it returns. If it is
+      false, call `cleaner.clean` afterwards.
     * `level` returns the cluster's feature level, which must not rise while a change runs (`shardkv.ctrler.upgrade`).
     * `repairs` returns the stored record of rebuilds and recoveries. Without it, the controller supports neither.
-    * `used_groups` has the groups whose peers have said that they once held shards. The first configuration is refused if
-      it would hide such data. With None, this is not checked.
+    * `used_groups` has the groups whose peers have said that they once held shards. The first configuration is refused
+      if it would hide such data. With None, this is not checked.
     * `renewed` says whether `shardkv ctrl renew` made the store, to replace controllers that were lost.
     * `warn` gets a line for the log when a large shard has to be frozen for its copy.
     """
@@ -182,8 +182,8 @@ class Controller:
     async def init_config(self, groups: Mapping[int, Sequence[str]], request: bytes = b"") -> int:
         """Make the first configuration, in which `groups`, {gid: addresses}, own all shards. These are created empty.
 
-        If a configuration exists already, or another controller makes one first, nothing changes. Returns the number of the
-        current configuration.
+        If a configuration exists already, or another controller makes one first, nothing changes. Returns the number of
+        the current configuration.
         """
         current, _ = await self.current()
         if current.num:
@@ -193,8 +193,8 @@ class Controller:
     async def join(self, groups: Mapping[int, Sequence[str]], request: bytes = b"", *, only_first: bool = False) -> int:
         """Add `groups`, {gid: addresses}, and rebalance. With `only_first`, change nothing if a configuration exists.
 
-        Returns the number of the new configuration. A repeated call with the same `request` id gives the stored outcome of
-        the first. Raises `Refused`, for example if a group is a member already.
+        Returns the number of the new configuration. A repeated call with the same `request` id gives the stored outcome
+        of the first. Raises `Refused`, for example if a group is a member already.
         """
         named = {gid: server_names(gid, len(addresses)) for gid, addresses in groups.items()}
 
@@ -206,8 +206,8 @@ class Controller:
     async def leave(self, gids: Sequence[int], request: bytes = b"") -> int:
         """Remove groups, move their shards to the remaining ones, and return the number of the new configuration.
 
-        Raises `Refused` for a group that is not a member, and for the last group while it holds keys. If a key is written
-        to the last group just after that check, the change is cancelled, and both the group and the key stay.
+        Raises `Refused` for a group that is not a member, and for the last group while it holds keys. If a key is
+        written to the last group just after that check, the change is cancelled, and both the group and the key stay.
         """
         return await self._change(lambda config: config.leave(list(gids)), request)
 
@@ -300,8 +300,8 @@ class Controller:
     async def _finish(self, state: ConfigState) -> ChangeOutcome:
         """Carry out the change that is posted in `state` until it has ended, and return its outcome.
 
-        If the change is cancelled or a group gets new addresses, the store is read again and the work goes on from there.
-        If another controller finishes the change first, its outcome is returned all the same.
+        If the change is cancelled or a group gets new addresses, the store is read again and the work goes on from
+        there. If another controller finishes the change first, its outcome is returned all the same.
         """
         change = state.change  # not `running`, which is None if another controller has finished it already
         assert change is not None, "no change was posted"
@@ -369,8 +369,8 @@ class Controller:
             return await attempt.undo_moves(self.repairs())
         if self.repairs().repair_for_config(change.config.num) is not None:
             return await attempt.wait_for_repair()
-        # A first configuration must not hide shards that the groups hold from earlier. Once an install may have been sent,
-        # that check has passed, and would now find this change's own shards.
+        # A first configuration must not hide shards that the groups hold from earlier. Once an install may have been
+        # sent, that check has passed, and would now find this change's own shards.
         if not old.num and self._used_groups is not None and not change.installs:
             return await attempt.create_first_shards(self.directory)
         return await attempt.move_shards()
@@ -378,9 +378,9 @@ class Controller:
     async def _record(self, change: Change, wanted: ShardConfig) -> ShardConfig:
         """Store the configuration `wanted` in the history, and the outcome for the client.
 
-        Returns the configuration that the history now has under this number. If another controller wrote that entry first,
-        its configuration counts, and may differ from `wanted`. Call this before the configuration comes into force, so that
-        no later change can begin while these records are missing.
+        Returns the configuration that the history now has under this number. If another controller wrote that entry
+        first, its configuration counts, and may differ from `wanted`. Call this before the configuration comes into
+        force, so that no later change can begin while these records are missing.
         """
         RECORD_HISTORY_STEP.begin.reach()
         past = PastConfig(wanted, change.request, change.time_ms, self._wall_ms())
@@ -409,8 +409,8 @@ class Controller:
     async def _plan(self, make: Callable[[ShardConfig], ShardConfig | None], old: ShardConfig) -> ShardConfig | None:
         """Return `make(old)` if that change is allowed. None means that nothing is to change.
 
-        Raises `Refused` if the change is invalid, needs a lost group, would leave keys without an owner, or would be the
-        first while a rebuild or a restore is pending.
+        Raises `Refused` if the change is invalid, needs a lost group, would leave keys without an owner, or would be
+        the first while a rebuild or a restore is pending.
         """
         if not old.num and (pending := await self.pending_rebuild_or_restore()):
             raise Refused(REBUILD_OR_RESTORE_ADVICE[pending])
@@ -489,7 +489,8 @@ class Controller:
         return Routing(current, following, addresses)
 
     async def history(self, first: int = 1, last: int | None = None) -> list[PastConfig]:
-        """Return the configurations `first` to `last` (None: the current one), without the numbers that repairs skipped."""
+        """Return the configurations `first` to `last` (None: the current one), without the numbers that repairs
+        skipped."""
         current, _ = await self.current()  # after this read, the peer's own state has the whole history
         end = current.num if last is None else last
         return [
@@ -523,10 +524,11 @@ class Controller:
     # --- cancels ------------------------------------------------------------------------------------------------------
 
     async def cancel(self, wanted: CancelMode = CancelMode.YES, *, num: int | None = None) -> int:
-        """Mark the running change as cancelled, and return its number. With `num`, cancel only the change of that number.
+        """Mark the running change as cancelled, and return its number. With `num`, cancel only the change of that
+        number.
 
-        This does not wait: the controller that carries out the change then ends it, and `shardkv.ctrler.moves` says where
-        each shard stays. Raises `NotRunning` if no such change runs.
+        This does not wait: the controller that carries out the change then ends it, and `shardkv.ctrler.moves` says
+        where each shard stays. Raises `NotRunning` if no such change runs.
         """
         while True:
             state = await self.read_state()
@@ -596,8 +598,8 @@ class Controller:
     async def _require_no_retired(self, state: ConfigState, change: Change) -> None:
         """Cancel the running change and raise `ChangeOutdated` if it needs a retired group.
 
-        Retiring a group cancels such a change itself, unless that was planned but not yet posted. A rebuild is exempt: it
-        waits for no group, and may assign shards to a lost one.
+        Retiring a group cancels such a change itself, unless that was planned but not yet posted. A rebuild is exempt:
+        it waits for no group, and may assign shards to a lost one.
         """
         repairs = self.repairs()
         repair = repairs.repair_for_config(change.config.num)

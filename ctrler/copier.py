@@ -31,17 +31,19 @@ ShardStatusGetter = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
 class Copier:
     """The worker that copies the shards of one change, within the freeze limit and a shared limit on speed.
 
-    `page_bytes` is the most that one call copies. `status_of(group, shard)` tells how large a shard is. Pass None for it
-    if no clients use the old groups, so that sizes do not matter.
+    `page_bytes` is the most that one call copies. `status_of(group, shard)` tells how large a shard is. Pass None for
+    it if no clients use the old groups, so that sizes do not matter.
     """
 
     def __init__(self, page_bytes: int, status_of: ShardStatusGetter | None) -> None:
         self._status_of = status_of
         self._limit = FrozenBytesLimit()
         self._page = Window(page_bytes, INITIAL_PAGE_WINDOW_BYTES)
-        """The size of a page, adapted to the copy's speed. All shards share it, as their pages wait behind each other."""
+        """The size of a page, adapted to the copy's speed. All shards share it, as their pages wait behind each
+        other."""
         self._rest, self._live_rest = Throttle(), Throttle()
-        """The pauses for busy groups. Live copies have their own, so that their pages never make a frozen shard pause."""
+        """The pauses for busy groups. Live copies have their own, so that their pages never make a frozen shard
+        pause."""
 
     async def run(self, copy: CopyProgress, calls: MoveCalls) -> None:
         """Copy one shard, and return when its target serves it. Errors of `calls` pass through."""
@@ -78,8 +80,8 @@ class Copier:
                     # The target's copy does not match the source's summary, so the shard must be copied again.
                     copy.refused(str(refusal))
             case Action.RESTART:
-                # The target has dropped the copy that it refused. Repeated refusals suggest damage at the source, so the
-                # retries slow down, and the status says why. After the first refusal `pause_s` is still 0.
+                # The target has dropped the copy that it refused. Repeated refusals suggest damage at the source, so
+                # the retries slow down, and the status says why. After the first refusal `pause_s` is still 0.
                 if copy.pause_s:
                     trouble = f"shard {calls.shard} was copied {copy.refusals} times and not installed: {copy.trouble}"
                     await calls.pause(copy.pause_s, trouble)
@@ -163,7 +165,8 @@ class Copier:
         """
         if copy.action is Action.COPY_LIVE:
             calls.clear_waiting()
-            # A copy stops pausing once it has sent the shard's initial size or has started again: it must then catch up.
+            # A copy stops pausing once it has sent the shard's initial size or has started again: it must then catch
+            # up.
             if copy.is_throttled:
                 await self._live_rest.wait()
             # Frozen shards go first, but only for a limited time. Such a long wait is not this copy's fault, and must

@@ -49,8 +49,8 @@ The rules behind the table:
 1. **Only the target ends a copy**, by saying that it serves the shard. Another controller may get there first, at any
    time.
 2. **The target answers before the freeze**, also after a wait. So a dead target does not take the shard out of service.
-3. **A copy ends once faults stop**, however fast clients write: `MAX_SENT_TO_SHARD_SIZE_RATIO` and `MAX_LIVE_COPY_RESTARTS`
-   bound a live copy, and no row leads back from FREEZE to a live copy.
+3. **A copy ends once faults stop**, however fast clients write: `MAX_SENT_TO_SHARD_SIZE_RATIO` and
+   `MAX_LIVE_COPY_RESTARTS` bound a live copy, and no row leads back from FREEZE to a live copy.
 """
 
 from __future__ import annotations
@@ -133,11 +133,11 @@ class Phase(StrEnum):
 class CopyProgress:
     """The state machine of one shard's copy.
 
-    The caller does what `action` says, and reports the result to the matching event, such as `probed`. Only events change
-    the fields. The module's table says which action follows each.
+    The caller does what `action` says, and reports the result to the matching event, such as `probed`. Only events
+    change the fields. The module's table says which action follows each.
 
-    `page_bytes` is the largest page. Unless the source `has_clients`, the shard is frozen at once. `fell_back(reason)` is
-    called at most once. Each `now` is in seconds of the same clock.
+    `page_bytes` is the largest page. Unless the source `has_clients`, the shard is frozen at once. `fell_back(reason)`
+    is called at most once. Each `now` is in seconds of the same clock.
     """
 
     def __init__(self, page_bytes: int, level: int, fell_back: Callable[[str], None], *, has_clients: bool) -> None:
@@ -227,8 +227,8 @@ class CopyProgress:
     def no_room(self, now: float) -> None:
         """Record that the freeze limit had no room within `room_timeout_s`.
 
-        The copy goes back to sending what clients wrote meanwhile. Its count of sent bytes is lowered, so that these extra
-        writes do not make it fall back.
+        The copy goes back to sending what clients wrote meanwhile. Its count of sent bytes is lowered, so that these
+        extra writes do not make it fall back.
         """
         self._assert_action(Action.RESERVE)
         self._sent, self._caught_up = min(self._sent, self._planned), False
@@ -259,7 +259,8 @@ class CopyProgress:
         self.action, self.copied, self.trouble = Action.RESTART, 0, why
 
     def installed(self) -> None:
-        """Record that the target serves the shard. Also call this for a shard without a target, to count it as moved."""
+        """Record that the target serves the shard. Also call this for a shard without a target, to count it as
+        moved."""
         self.action, self.phase, self.copied = Action.DONE, Phase.MOVED, self.size
 
     def _assert_action(self, *actions: Action) -> None:
@@ -391,7 +392,8 @@ def page_size_bytes(page: ShardPage) -> int:
 
 
 def estimate_transfer_bytes(rows: int, size: int) -> int:
-    """Estimate how many bytes it takes to send a whole shard that has `rows` keys, and `size` bytes of keys and values."""
+    """Estimate how many bytes it takes to send a whole shard that has `rows` keys, and `size` bytes of keys and
+    values."""
     return size + rows * _ROW_OVERHEAD_BYTES
 
 

@@ -90,7 +90,8 @@ class GroupDirectory:
         return (await self._read_group(gid))[0]
 
     async def _read_group(self, gid: int, *, newest: bool = False) -> tuple[dict[str, str], int, int]:
-        """Return a group's addresses, its identity or 0, and the record's version. Without `newest`, they may be stale."""
+        """Return a group's addresses, its identity or 0, and the record's version. Without `newest`, they may be
+        stale."""
         value, version = await self._records.get(addresses_key(gid), newest=newest)
         return *unpack_addresses_and_identity(value, self._cluster), version
 
@@ -116,7 +117,8 @@ class GroupDirectory:
         return [await self.group(gid) for gid in sorted(config.groups)]
 
     async def identify(self, gid: int, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S) -> int:
-        """Return a group's identity. If none is stored, offer the group a new one, and store the one that it replies with.
+        """Return a group's identity. If none is stored, offer the group a new one, and store the one that it replies
+        with.
 
         Raises `NoIdentity` if the group refuses, and `Unavailable` if it does not answer.
         """
@@ -200,10 +202,12 @@ class GroupDirectory:
         newest: bool = True,
         removed: Callable[[int], bool] = lambda peer: False,
     ) -> None:
-        """Store the {peer name: address} that a group reports. Forget an unreported peer if `removed(its number)` is true.
+        """Store the {peer name: address} that a group reports. Forget an unreported peer if `removed(its number)` is
+        true.
 
         Nothing is written if nothing changes. With `newest=False`, the read that decides this is cheaper, but may be
-        stale. Before a write for a member with an identity, raises `Refused` unless a reported peer shows that identity.
+        stale. Before a write for a member with an identity, raises `Refused` unless a reported peer shows that
+        identity.
         """
         async with self.lock_addresses(gid):
             await self._report(gid, addresses, newest, removed)
@@ -230,9 +234,10 @@ class GroupDirectory:
             known, identity, version = await self._read_group(gid, newest=newest)
             if (merged := _merge_addresses(known, addresses, removed)) == known:
                 return
-            # The report may come from a second group with this number. So a member without an identity, as just after its
-            # join, first gets one at the known addresses. If that fails, nothing tells the two apart, and the report counts.
-            # A first report has no known addresses to ask, and below that level groups have no identities.
+            # The report may come from a second group with this number. So a member without an identity, as just after
+            # its join, first gets one at the known addresses. If that fails, nothing tells the two apart, and the
+            # report counts. A first report has no known addresses to ask, and below that level groups have no
+            # identities.
             may_lack_identity = known and not identity and self._level() >= features.GROUP_IDENTITIES
             if may_lack_identity and gid in (await self._records.read_state()).members:
                 with suppress(Unavailable, Refused):

@@ -1,4 +1,5 @@
-"""Concurrent work for several groups or shards. The helpers differ in how many run at a time, and in what an error does."""
+"""Concurrent work for several groups or shards. The helpers differ in how many run at a time, and in what an error
+does."""
 
 from __future__ import annotations
 
@@ -19,7 +20,8 @@ MAX_BATCHES = 16
 async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for all items concurrently, and wait until all have ended.
 
-    `work` must handle the errors that it expects: any exception cancels the others, and is raised in an exception group.
+    `work` must handle the errors that it expects: any exception cancels the others, and is raised in an exception
+    group.
     """
     async with trio.open_nursery() as nursery:
         for item in items:
@@ -33,7 +35,8 @@ async def run_all_until_error(
 ) -> None:
     """Run all tasks concurrently, until all have ended or one raises an `expected` error.
 
-    That error cancels the others, and is raised without an exception group. To end early without an error, cancel `scope`.
+    That error cancels the others, and is raised without an exception group. To end early without an error, cancel
+    `scope`.
     """
     errors: list[Exception] = []
     running = scope or trio.CancelScope()
@@ -52,7 +55,8 @@ async def run_all_until_error(
 
 
 async def for_all_groups_joining_errors(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-    """Run `work` for all groups concurrently, each to its end. Join any `Refused` and `Unavailable` into one `Refused`."""
+    """Run `work` for all groups concurrently, each to its end. Join any `Refused` and `Unavailable` into one
+    `Refused`."""
     problems: list[str] = []
 
     async def work_on(group: T) -> None:

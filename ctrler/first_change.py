@@ -2,9 +2,9 @@
 
 If they made a first configuration, they would create empty shards, and all existing keys would look missing.
 
-So before the first change, the controllers check that no group has held shards. They know the groups that are to join, and
-the groups whose peers call them (`shardkv.peer.standing`). But all of those may be down. So the controllers also know from
-their own state when something else must come instead of a first change:
+So before the first change, the controllers check that no group has held shards. They know the groups that are to join,
+and the groups whose peers call them (`shardkv.peer.standing`). But all of those may be down. So the controllers also
+know from their own state when something else must come instead of a first change:
 
 * A rebuild must come if `shardkv ctrl renew` has created them. That command marks them by special incarnations (the
   generation numbers of their disks), which needs no new setting and no feature level.
@@ -39,7 +39,8 @@ UNFINISHED_COPY_ADVICE = (
 """The first advice in the refusal of a first configuration. A group that `shardkv up --from` is filling looks like one
 that lost its controllers."""
 LAGGING_PEER_WAIT_S = 2.0
-"""The time that a lagging peer gets to show all its shards of the first configuration, before its group counts as used."""
+"""The time that a lagging peer gets to show all its shards of the first configuration, before its group counts as
+used."""
 
 RESTORE_IN_PROGRESS_KEY = "restoring"
 REBUILD_OR_RESTORE_ADVICE = {
@@ -50,7 +51,8 @@ REBUILD_OR_RESTORE_ADVICE = {
 
 _RENEWED_MARK_MODULUS = 1 << 32
 _RENEWED_INCARNATION_MARK = 0x72656E77
-"""The low 32 bits of a renewed controller's incarnation. Others are random, so one in four billion has them by chance."""
+"""The low 32 bits of a renewed controller's incarnation. Others are random, so one in four billion has them by
+chance."""
 
 
 def renewed_incarnation(least: int) -> int:
@@ -79,8 +81,8 @@ def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
 def awaited_rebuild_or_restore(renewed: bool, epoch: int, restoring: bytes | None) -> str:
     """Return what controllers without a configuration must wait for, or "" if the cluster is new.
 
-    That is "restore" if the record `restoring` exists. It is "rebuild" if they were `renewed`, or if a rebuild has begun
-    and raised the `epoch`.
+    That is "restore" if the record `restoring` exists. It is "rebuild" if they were `renewed`, or if a rebuild has
+    begun and raised the `epoch`.
     """
     if restoring is not None:
         return "restore"
@@ -94,8 +96,8 @@ def _held_shard_states(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]
 def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], num: int) -> bool:
     """Return whether a group's `rows` rule out the first configuration, `num`, in which it gets the shards `given`.
 
-    The result is False if the group has never held a whole shard. It is also False if it serves exactly the given shards
-    under that number, because `shardkv up --from`, which fills a new cluster with existing data, installs them
+    The result is False if the group has never held a whole shard. It is also False if it serves exactly the given
+    shards under that number, because `shardkv up --from`, which fills a new cluster with existing data, installs them
     beforehand.
     """
     held = _held_shard_states(rows)
@@ -119,8 +121,8 @@ async def _is_unused(
     """Return whether `group` holds no shards of any configuration but the first, `config`.
 
     `rows` are one peer's answer, and `reported_used` says that a peer has reported that the group has held shards. The
-    answering peer may lag behind what `shardkv up --from` has just installed for `config`. So the group is asked again for
-    up to `LAGGING_PEER_WAIT_S`, each time with the timeout `deadline_s`.
+    answering peer may lag behind what `shardkv up --from` has just installed for `config`. So the group is asked again
+    for up to `LAGGING_PEER_WAIT_S`, each time with the timeout `deadline_s`.
     """
     given = config.shards_of(group.gid)
     if not was_in_another_config(rows, given, config.num) and (not reported_used or any(row.num for row in rows)):
@@ -139,8 +141,9 @@ async def require_unused_groups(
 ) -> None:
     """Raise `Refused` if the first configuration would hide shards of an earlier one. Call this before the post.
 
-    `groups` are clients of the groups that are to join. `used_groups` are the groups whose peers have reported that they
-    held shards. A joining group that does not answer passes here, and `wait_until_groups_shown_unused` checks it later.
+    `groups` are clients of the groups that are to join. `used_groups` are the groups whose peers have reported that
+    they held shards. A joining group that does not answer passes here, and `wait_until_groups_shown_unused` checks it
+    later.
     """
     old = set(used_groups) - config.groups.keys()
 
@@ -167,8 +170,8 @@ async def wait_until_groups_shown_unused(
 
     Call this before any shard is created. `report` is told which groups are being waited for.
 
-    Raises `UnexpectedReply` if a group holds such shards, or an unfinished copy. Raises `Unavailable` if a group does not
-    answer within a few seconds.
+    Raises `UnexpectedReply` if a group holds such shards, or an unfinished copy. Raises `Unavailable` if a group does
+    not answer within a few seconds.
     """
 
     async def wait_for(group: ShardGroup) -> None:

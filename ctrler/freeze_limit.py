@@ -1,7 +1,7 @@
 """The limit on how many bytes of shards a change freezes at the same time.
 
-Shards that are copied together share the bandwidth of their groups. Without a limit, each would stay frozen until nearly
-all of them were copied.
+Shards that are copied together share the bandwidth of their groups. Without a limit, each would stay frozen until
+nearly all of them were copied.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class FrozenBytesLimit:
             self._released.unpark_all()
 
     async def yield_to_frozen_shards(self, gids: Sequence[int]) -> bool:
-        """Wait until the groups send or receive no frozen shard. Return False if they still do after `MAX_YIELD_TO_FROZEN_S`.
+        """Wait until the groups send or receive no frozen shard. Return False if they still do after
+        `MAX_YIELD_TO_FROZEN_S`.
 
         Call this before each page of a live copy, or the calls for a frozen shard would queue behind it.
         """

@@ -64,7 +64,8 @@ class ShardGroup(Protocol):
     async def command(
         self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
-        """Commit an encoded command through the group's log, and return the undecoded reply. It times out like `call`."""
+        """Commit an encoded command through the group's log, and return the undecoded reply. It times out like
+        `call`."""
         ...
 
 
@@ -218,7 +219,8 @@ class RetiredGroup:
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S
     ) -> list[Any]:
-        """Return a refusal without calling anybody. It says that the group is given up, and how to recover its shards."""
+        """Return a refusal without calling anybody. It says that the group is given up, and how to recover its
+        shards."""
         await trio.lowlevel.checkpoint()
         return error(Code.REFUSED, f"it is given up: `{command('shardkv recover', self.gid)}` brings its shards back")
 
@@ -227,8 +229,8 @@ class RetiredGroup:
     ) -> list[Any]:
         """Make up a reply: a delete, a revoke and a keep succeed, and all other commands are refused.
 
-        But a delete gets INSTALLED if the shard had arrived. A cancel then does not return it to its source, whose copy is
-        outdated.
+        But a delete gets INSTALLED if the shard had arrived. A cancel then does not return it to its source, whose copy
+        is outdated.
         """
         refusal = await self.call(Method.MOVE, [], deadline_s=deadline_s)
         match decode_command(command):

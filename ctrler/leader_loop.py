@@ -1,8 +1,8 @@
 """The loop of the controller that leads.
 
 It first finishes the change that the previous leader left unfinished, if there is one. Then it carries out the queued
-changes one after another. Between changes, and while a change waits, it *cleans up*: it deletes moved shards at their old
-groups. `shardkv.ctrler.service` fills the queue, and cancels the loop when the peer stops leading.
+changes one after another. Between changes, and while a change waits, it *cleans up*: it deletes moved shards at their
+old groups. `shardkv.ctrler.service` fills the queue, and cancels the loop when the peer stops leading.
 """
 
 from __future__ import annotations
@@ -84,7 +84,8 @@ class LeaderLoop:
         again at once."""
         self._pause_s = CLEANUP_RETRY_S
         self.state_is_current = False
-        """Whether this peer leads and has applied all earlier leaders' writes. Frequent requests then need no majority."""
+        """Whether this peer leads and has applied all earlier leaders' writes. Frequent requests then need no
+        majority."""
         self._bugs: dict[str, str] = {}
         """The leader's jobs, such as "clean up", whose last run had an internal error, with that error."""
 
@@ -118,8 +119,8 @@ class LeaderLoop:
         """Run `work`, and return its reply. If it raises an exception, return the matching error reply instead.
 
         `what` is the client's call, or the name of one of the leader's own jobs, such as "clean up". An exception that
-        comes from a bug is logged, and fails only this work. If it ended the peer, a stored change that triggers the bug
-        would end each controller that takes it up.
+        comes from a bug is logged, and fails only this work. If it ended the peer, a stored change that triggers the
+        bug would end each controller that takes it up.
         """
         replies: list[list[Any]] = []  # an exception group can run several handlers; the first reply counts
         bug = ""
@@ -152,7 +153,8 @@ class LeaderLoop:
     # --- the loop ----------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Finish the previous leader's change. Then run queued changes, and clean up when none waits, until cancelled."""
+        """Finish the previous leader's change. Then run queued changes, and clean up when none waits, until
+        cancelled."""
         current: int | None = await self._finish_running()
         self.state_is_current = True
         while True:
@@ -236,7 +238,8 @@ class LeaderLoop:
         return sent.code is not Code.MAYBE
 
     async def _carry_out(self, request: ChangeRequest) -> list[Any]:
-        """Make a change, and return the OK reply with the number then in force. `guarded` turns exceptions into replies."""
+        """Make a change, and return the OK reply with the number then in force. `guarded` turns exceptions into
+        replies."""
         controller = self.controller
         match request:
             case Init(request_id, groups):

@@ -1,8 +1,8 @@
 """The table of the requests that the controllers answer, and the checks of their arguments.
 
 The methods have the numbers 32 to 63, and the controller that leads answers them. The table shows what is sent over the
-network; `shardkv.ctrler.request_types` explains each argument, and `shardkv.ctrler.api` has the client and the types of the
-replies. `num` is the number of a configuration, and `gid` of a group.
+network; `shardkv.ctrler.request_types` explains each argument, and `shardkv.ctrler.api` has the client and the types of
+the replies. `num` is the number of a configuration, and `gid` of a group.
 
     method   arguments                                 fields of the OK reply
     QUERY    [num | null]                              see `shardkv.client.router`
@@ -33,10 +33,10 @@ replies. `num` is the number of a configuration, and `gid` of a group.
 
 `peers` is [[gid, {peer name: address}] ...], and `asked` is a `RecoveryRequest`.
 
-In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there},
-`steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since 0.7.0
-there are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count `fallbacks`.
-Since 0.8.0 there are `recoveries`, a list of `RecordedRecovery`.
+In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there}, `steps`
+is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since 0.7.0 there
+are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count `fallbacks`. Since
+0.8.0 there are `recoveries`, a list of `RecordedRecovery`.
 
 A `request` is a random id. It makes a change safe to repeat: the controllers answer with the recorded outcome. The
 reply MAYBE means "ask again". If a change waits for another one and its client disappears, or does not ask again in
@@ -238,8 +238,8 @@ def _recover_fields(args: list[Any]) -> list[Any]:
 def _standing_fields(args: list[Any]) -> list[Any]:
     """Check STANDING's arguments, and return the fields of `GetStanding`. Drop the addresses of a controller.
 
-    Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which peers
-    conclude that the controllers run an earlier release.
+    Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which
+    peers conclude that the controllers run an earlier release.
     """
     try:
         gid, names = checked_array(args, 2)
@@ -262,7 +262,8 @@ def _token_name(value: Any) -> str:
 def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: ArgumentsChecker) -> MethodSpec:
     """Make a row of `METHODS` for callers with at least this `role`.
 
-    `fields` checks the arguments from the network. Its values become a tuple of type `kind`, the handler's only argument.
+    `fields` checks the arguments from the network. Its values become a tuple of type `kind`, the handler's only
+    argument.
     """
     way = Dispatch.CHANGE if kind in get_args(ChangeRequest) else Dispatch.CONTROL
     return MethodSpec(role, way, lambda args: [kind(*fields(args))])
@@ -317,4 +318,5 @@ METHODS: Methods = {
     ),
     ControllerMethod.RECOVER: _method_row(Role.ADMIN, Recover, _recover_fields),
 }
-"""The methods of a controller peer: the role that each needs, how it is served, and its checks (`shardkv.wire.methods`)."""
+"""The methods of a controller peer: the role that each needs, how it is served, and its checks
+(`shardkv.wire.methods`)."""

@@ -115,8 +115,8 @@ class PageReply(NamedTuple):
 class MoveCalls:
     """The calls that move one shard in change `num`. Each is retried until the group answers.
 
-    Between tries, `stored` is asked whether the change still runs. `began_live()` says whether a live copy has begun, and
-    `now` is a clock in seconds. Every call may raise `ChangeOver`, `ChangeOutdated` or `UnexpectedReply`.
+    Between tries, `stored` is asked whether the change still runs. `began_live()` says whether a live copy has begun,
+    and `now` is a clock in seconds. Every call may raise `ChangeOver`, `ChangeOutdated` or `UnexpectedReply`.
     """
 
     def __init__(
@@ -212,7 +212,8 @@ class MoveCalls:
         return None if reply.code is Code.OK else self._decode_position(reply, "install")
 
     async def pause(self, seconds: float, trouble: str) -> None:
-        """Wait before the next try to install, while the status shows `trouble`. Then check that the change still runs."""
+        """Wait before the next try to install, while the status shows `trouble`. Then check that the change still
+        runs."""
         self.report_waiting(self.target, "install", trouble)
         await trio.sleep(seconds)
         await self._stored.check(self.target)
@@ -230,8 +231,8 @@ class MoveCalls:
     async def withdraw(self) -> bool:
         """Tell the target of a cancelled change to delete its copy. Return False if it already serves the shard.
 
-        Only the real group can say that it does not serve the shard. If an empty group with the same number answers in its
-        place, this keeps waiting.
+        Only the real group can say that it does not serve the shard. If an empty group with the same number answers in
+        its place, this keeps waiting.
         """
         began = self._now()
         while True:
@@ -311,10 +312,11 @@ class MoveCalls:
     async def _retry_until_answered(
         self, group: ShardGroup, step: str, ask: Callable[..., Awaitable[list[Any]]], fields: int
     ) -> Reply:
-        """Repeat `ask` with growing timeouts until `group` answers and has space. An OK reply must have `fields` values.
+        """Repeat `ask` with growing timeouts until `group` answers and has space. An OK reply must have `fields`
+        values.
 
-        Raises `ChangeOver` if the change has ended or the group has seen a later one, and `ChangeOutdated` if the change
-        is cancelled or the group gets new addresses.
+        Raises `ChangeOver` if the change has ended or the group has seen a later one, and `ChangeOutdated` if the
+        change is cancelled or the group gets new addresses.
         """
         shard, began, timeout_s = self.shard, self._now(), GROUP_CALL_TIMEOUT_S
         MOVE_STEP_FAILPOINTS[step].begin.reach()
@@ -338,7 +340,8 @@ class MoveCalls:
             await trio.sleep(NO_SPACE_RETRY_S)
 
     async def _check_progress(self, group: ShardGroup, step: str, began: float, why: str = "did not answer") -> None:
-        """Return if it is still worth waiting for a step since `began`. Otherwise raise as `RunningChangeRecord.check` does.
+        """Return if it is still worth waiting for a step since `began`. Otherwise raise as `RunningChangeRecord.check`
+        does.
 
         If the target holds up a frozen or partly copied shard for `SILENT_TARGET_TIMEOUT_S`, cancel the change; `why`
         says what the target did. But if it may already serve the shard, only ask the operator, through the status, to

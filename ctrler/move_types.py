@@ -22,8 +22,8 @@ class Move(NamedTuple):
 class MoveStep:
     """The step, such as "freeze", that a moving shard waits for at the group `gid`, for the status.
 
-    `since` is in seconds of the controller's clock. `trouble` describes any problem, and `no_space` says that the group is
-    out of disk space.
+    `since` is in seconds of the controller's clock. `trouble` describes any problem, and `no_space` says that the group
+    is out of disk space.
     """
 
     shard: int
@@ -59,8 +59,8 @@ class RunningChangeRecord(Protocol):
     async def target_is_silent(self, shard: int, why: str) -> None:
         """Cancel the change, because the target of a frozen or partly copied shard is silent or full for too long.
 
-        Nothing is cancelled if INSTALL may have been sent. The target may then have accepted writes, and only an operator
-        can know whether it will come back.
+        Nothing is cancelled if INSTALL may have been sent. The target may then have accepted writes, and only an
+        operator can know whether it will come back.
         """
         ...
 

@@ -8,7 +8,8 @@ the change is cancelled.
 **If the change is cancelled**, a shard stays at its source only if the target certainly does not serve it. That is
 known in these cases:
 
-* No INSTALL was sent. A controller records this in the store before it sends one (`RunningChangeRecord.record_install`).
+* No INSTALL was sent. A controller records this in the store before it sends one
+  (`RunningChangeRecord.record_install`).
 * The target has accepted a delete with the change's number. After this it refuses the INSTALL.
 * The target does not answer, and an operator accepts that writes there are lost.
 
@@ -44,8 +45,8 @@ PARTIAL_COPY_POLL_S = 1.0
 class Mover:
     """The worker that moves the shards of one change, or takes them back if it is cancelled.
 
-    `status_of` measures shards for live copies. Leave it out if no client uses the sources, as in a restore: each shard is
-    then frozen at once. `fell_back(shard, reason)` is called for each fallback.
+    `status_of` measures shards for live copies. Leave it out if no client uses the sources, as in a restore: each shard
+    is then frozen at once. `fell_back(shard, reason)` is called for each fallback.
 
     All methods may raise `ChangeOver`, `ChangeOutdated` or `UnexpectedReply`.
     """
@@ -127,8 +128,8 @@ class Mover:
                 position = await calls.install(summary_without_source(self._change.config.num))
             except CopyRefused:
                 position = await calls.probe()  # raises if the target refuses the shard itself
-        # The target has or had rows under this number. A refused INSTALL drops them, and a second one would put an empty
-        # shard in their place. So wait for the command that copies them.
+        # The target has or had rows under this number. A refused INSTALL drops them, and a second one would put an
+        # empty shard in their place. So wait for the command that copies them.
         while position is not None:
             trouble = f"shard {calls.shard} is partly copied: if `shardkv up --from FOLDER` has ended, run it again"
             await self._stored.record_install(calls.shard)
@@ -138,7 +139,8 @@ class Mover:
     # --- a cancelled change ------------------------------------------------------------------------------------------
 
     async def take_back(self, move: Move) -> bool:
-        """Undo a cancelled move. Return False if the shard stays at its source, and True if its target already serves it.
+        """Undo a cancelled move. Return False if the shard stays at its source, and True if its target already serves
+        it.
 
         If an INSTALL may have been sent, wait for the target's answer, unless the operator has accepted the loss of
         writes.
@@ -166,8 +168,8 @@ class Mover:
     async def keep(self, move: Move) -> bool:
         """Tell the source to keep the shard. Return True if it does, or if there is no source.
 
-        False means that it must be told again later: it did not answer within `KEEP_SHARD_TIMEOUT_S`, or it refused after
-        `--accept-loss`.
+        False means that it must be told again later: it did not answer within `KEEP_SHARD_TIMEOUT_S`, or it refused
+        after `--accept-loss`.
         """
         if move.source is None:
             return True

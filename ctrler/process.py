@@ -58,7 +58,8 @@ def caching_group_client_factory(rpc: RpcClient) -> Callable[[int, tuple[str, ..
 async def run_controller(
     settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
 ) -> None:
-    """Run a controller peer until `stop` is set. `on_event` gets the events for its log; tests may simulate `hardware`."""
+    """Run a controller peer until `stop` is set. `on_event` gets the events for its log; tests may simulate
+    `hardware`."""
 
     def make_service(replica: Replica, server: GroupServer) -> ControllerService:
         return ControllerService(

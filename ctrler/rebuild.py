@@ -1,10 +1,11 @@
 """The controllers' part of `shardkv ctrl rebuild`, which reconstructs the configuration from the groups' shards.
 
-1. **Ask** each group for its shards, through its log. If a group does not answer, or the answers leave a doubt, the rebuild
-   stops, and nothing has changed.
-2. **Begin an epoch**: ask again, with an epoch above all that were seen. From then on the groups refuse older controllers,
-   so these answers stay true.
-3. **Decide** who owns each shard (`decide_owners`). A move that was under way is undone unless its target serves the shard.
+1. **Ask** each group for its shards, through its log. If a group does not answer, or the answers leave a doubt, the
+   rebuild stops, and nothing has changed.
+2. **Begin an epoch**: ask again, with an epoch above all that were seen. From then on the groups refuse older
+   controllers, so these answers stay true.
+3. **Decide** who owns each shard (`decide_owners`). A move that was under way is undone unless its target serves the
+   shard.
 4. **Post** the result as a change that moves nothing. The cleanup tells the groups what to keep and to delete.
 
 **The rule**: nothing is guessed, and no rows are deleted unless a group has later ones. A rebuild can stop anywhere,
@@ -59,7 +60,8 @@ _FULL_COPY_STATES = (State.SERVING, State.FROZEN)
 
 
 class OwnerUnknown(Refused):
-    """The answers so far do not show who owns some shard. `hints` has the addresses of further groups to ask, by gid."""
+    """The answers so far do not show who owns some shard. `hints` has the addresses of further groups to ask, by
+    gid."""
 
     def __init__(self, why: str, hints: Mapping[int, tuple[str, ...]]) -> None:
         super().__init__(why)
@@ -126,9 +128,9 @@ def decide_owners(
 ) -> OwnershipDecision:
     """Work out the owner of each of the cluster's `shards` from the groups' `answers`.
 
-    A shard whose latest copy may be at a `lost` group is assigned to a lost group, until a recovery. `retired` groups own
-    nothing any more. Raises `OwnerUnknown` if a group that was not asked may own a shard, and `Refused` if the groups
-    contradict each other.
+    A shard whose latest copy may be at a `lost` group is assigned to a lost group, until a recovery. `retired` groups
+    own nothing any more. Raises `OwnerUnknown` if a group that was not asked may own a shard, and `Refused` if the
+    groups contradict each other.
     """
     decision = OwnershipDecision()
     unclear: list[int] = []
@@ -208,7 +210,8 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
 
 
 def _newest_holder(shard: int, copies: Mapping[int, Holding]) -> int:
-    """Return the group with the newest of these copies. Raises `Refused` if another serves one that was not given up."""
+    """Return the group with the newest of these copies. Raises `Refused` if another serves one that was not given
+    up."""
     # Under one number, a source that was told to keep the shard comes before a target that serves it: an operator has
     # given up that target's copy. A frozen source comes last.
     # `came_with_num` marks the target of the change `num`.
@@ -260,9 +263,9 @@ class _Survey(NamedTuple):
 class Rebuild:
     """One run of a rebuild.
 
-    It asks the groups that the operator has `named`, and the `used_groups`, whose peers have called these controllers and
-    said that they held shards. It does not wait for the `lost` groups, which must be unreachable or empty. `level` reads
-    and raises the controllers' feature level. `callers` also has the addresses that later calls have replaced in
+    It asks the groups that the operator has `named`, and the `used_groups`, whose peers have called these controllers
+    and said that they held shards. It does not wait for the `lost` groups, which must be unreachable or empty. `level`
+    reads and raises the controllers' feature level. `callers` also has the addresses that later calls have replaced in
     `used_groups`.
     """
 
@@ -289,9 +292,9 @@ class Rebuild:
     async def run(self, request: bytes, now_ms: int) -> int:
         """Ask the groups, decide who owns each shard, and put that configuration in force. Returns its number.
 
-        `request` is the request id, which makes a repeat safe. `now_ms` is the wall clock, from which the controllers' new
-        epoch is chosen. Raises `Refused` if the rebuild is not possible, and `Maybe` or `Unavailable` if it must be asked
-        for again.
+        `request` is the request id, which makes a repeat safe. `now_ms` is the wall clock, from which the controllers'
+        new epoch is chosen. Raises `Refused` if the rebuild is not possible, and `Maybe` or `Unavailable` if it must be
+        asked for again.
         """
         controller = self._controller
         require_feature_level_for_repair(self._level.committed(), "a rebuild")
@@ -332,7 +335,8 @@ class Rebuild:
         """Store the cleanup tasks, and post the configuration, that follow from the survey."""
         controller = self._controller
         answers, decision = survey
-        # Lost groups stay members only if a shard is missing. Otherwise nothing is to be recovered, and they are retired.
+        # Lost groups stay members only if a shard is missing. Otherwise nothing is to be recovered, and they are
+        # retired.
         left_out = self._lost if decision.orphans else frozenset()
         # A recovery looks among the members for frozen copies of the shards that it brings back.
         orphans = set(decision.orphans)
@@ -394,7 +398,8 @@ class Rebuild:
                     self._peers.require_named_group(gid)
 
     async def _require_lost(self, gid: int) -> None:
-        """Raise `Refused` if a group declared lost answers with shards. It would take writes that a recovery then drops."""
+        """Raise `Refused` if a group declared lost answers with shards. It would take writes that a recovery then
+        drops."""
         if await has_shards(self._controller.directory.group_at(gid, self._peers.all_addresses(gid))):
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
@@ -405,8 +410,8 @@ class Rebuild:
     async def _survey(self, epoch: int) -> _Survey:
         """Ask all groups that are not lost, including those that become known meanwhile, and decide on the owners.
 
-        Unless `epoch` is 0, each group refuses older controllers from then on, so its answer stays true. Raises `Refused`
-        if a group does not answer, or if an owner stays unknown.
+        Unless `epoch` is 0, each group refuses older controllers from then on, so its answer stays true. Raises
+        `Refused` if a group does not answer, or if an owner stays unknown.
         """
         answers: dict[int, Holdings] = {}
         until = trio.current_time() + WAIT_FOR_MORE_GROUPS_S

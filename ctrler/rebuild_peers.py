@@ -18,7 +18,8 @@ from shardkv.shell import command
 
 
 class RebuildPeers:
-    """The peers that one run of a rebuild asks. `Rebuild` describes the arguments, and `group_at` makes a plain client."""
+    """The peers that one run of a rebuild asks. `Rebuild` describes the arguments, and `group_at` makes a plain
+    client."""
 
     def __init__(
         self,

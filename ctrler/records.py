@@ -1,7 +1,7 @@
 """Reads and writes of the controllers' records.
 
-Several controllers may use one store at the same time, so each write is conditional: it succeeds only if the record still
-has the version that was read. `shardkv.ctrler.config_store` has the format of the records.
+Several controllers may use one store at the same time, so each write is conditional: it succeeds only if the record
+still has the version that was read. `shardkv.ctrler.config_store` has the format of the records.
 """
 
 from __future__ import annotations
@@ -138,12 +138,14 @@ class Records:
         return None if value is None else unpack_outcome(value)
 
     async def replay(self, request: bytes) -> int | None:
-        """Answer a repeated request from its stored outcome, as `config_num_or_raise` does. Return None if it has none."""
+        """Answer a repeated request from its stored outcome, as `config_num_or_raise` does. Return None if it has
+        none."""
         outcome = await self.outcome_of(request)
         return None if outcome is None else config_num_or_raise(outcome)
 
     async def refuse(self, request: bytes, why: str) -> None:
-        """Store a refusal, so that no repeat makes a change. Do nothing if the id is empty or has an outcome already."""
+        """Store a refusal, so that no repeat makes a change. Do nothing if the id is empty or has an outcome
+        already."""
         if request:
             self.refusing.append(request)
             try:

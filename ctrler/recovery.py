@@ -135,8 +135,8 @@ async def retire(
 
     def add(repairs: Repairs) -> Repairs:
         if asked is not None:
-            # The first request for a group wins. That is checked within the conditional write, so that two operators cannot
-            # both pass. A cancelled request blocks no other, and a rerun is not stored twice.
+            # The first request for a group wins. That is checked within the conditional write, so that two operators
+            # cannot both pass. A cancelled request blocks no other, and a rerun is not stored twice.
             kept = tuple(stored for stored in repairs.asked if stored not in cancelled)
             first = next((stored for stored in kept if set(stored.lost) & set(gids)), None)
             if first is not None and not first.is_same_recovery(asked):
@@ -149,7 +149,8 @@ async def retire(
 
 
 async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
-    """Give the shards of retired groups to others, wait until `shardkv recover` has sent them, and return the new number.
+    """Give the shards of retired groups to others, wait until `shardkv recover` has sent them, and return the new
+    number.
 
     The targets are raised to `level`. Raises `Refused` if the recovery is not possible or is cancelled, and `Maybe` or
     `Unavailable` if it must be asked for again.
@@ -221,8 +222,8 @@ def _config_after_recovery(
     The order's new groups are eligible, or else the members that are not lost. Raises `Refused` if a lost group is not
     retired yet, a new one is retired, or no group can take the shards.
     """
-    # A lost group that is not retired could come back, and serve its shards beside their new owners. A retired target is
-    # never called, so it could not take any.
+    # A lost group that is not retired could come back, and serve its shards beside their new owners. A retired target
+    # is never called, so it could not take any.
     if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
         raise Refused("a recovery takes shards from retired groups, and gives them to others")
     groups = {gid: names for gid, names in current.groups.items() if gid not in lost}
@@ -242,7 +243,8 @@ def _config_after_recovery(
 def _owners_after_recovery(
     current: ShardConfig, lost: Collection[int], order: RecoveryOrder, eligible: list[int]
 ) -> tuple[int, ...]:
-    """Give each lost shard to the group that holds its latest copy, or else to the eligible one with the fewest shards."""
+    """Give each lost shard to the group that holds its latest copy, or else to the eligible one with the fewest
+    shards."""
     shard_counts = {gid: current.shards.count(gid) for gid in eligible}
     owners = list(current.shards)
     for shard, gid in enumerate(current.shards):
@@ -258,8 +260,8 @@ def _owners_after_recovery(
 
 def _num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Repairs) -> int:
     """Choose a number above all that the lost groups have seen, because the keys' new versions are derived from it."""
-    # `order.highest` is the highest number in the copies to recover from. If it is above ours, or a rebuild could not ask
-    # some groups, the lost peers may have seen still higher ones. `CONFIG_NUMBER_MARGIN` is the margin for those.
+    # `order.highest` is the highest number in the copies to recover from. If it is above ours, or a rebuild could not
+    # ask some groups, the lost peers may have seen still higher ones. `CONFIG_NUMBER_MARGIN` is the margin for those.
     rebuilt_without_groups = any(repair.kind == REBUILD_KIND and repair.lost for repair in repairs.made)
     may_have_missed_changes = order.highest > current.num or rebuilt_without_groups
     if may_have_missed_changes:
@@ -281,8 +283,8 @@ async def _prepare_target(
         if held:
             await _serve_again(controller, group, held, num)
     except Unavailable as silence:
-        # `Unavailable` would keep this request open, and it blocks all others for the lost groups. Nothing is posted yet,
-        # so a refusal can end it, and the operator can choose another target.
+        # `Unavailable` would keep this request open, and it blocks all others for the lost groups. Nothing is posted
+        # yet, so a refusal can end it, and the operator can choose another target.
         raise Refused(f"group {group.gid} is to take shards, and does not answer: {silence}") from silence
 
 
@@ -307,8 +309,8 @@ async def _serve_again(controller: Controller, group: ShardGroup, shards: Collec
 async def forward_command_to_group(controller: Controller, gid: int, command: bytes) -> list[Any]:
     """Forward an encoded command of `shardkv recover` to the group `gid`, and return the reply.
 
-    The command may list the group's shards, or copy or install a shard that the running recovery gives to this group. Any
-    other command raises `Refused`, or `CodecError` if it is malformed. Raises `Maybe` if the group does not answer.
+    The command may list the group's shards, or copy or install a shard that the running recovery gives to this group.
+    Any other command raises `Refused`, or `CodecError` if it is malformed. Raises `Maybe` if the group does not answer.
     """
     decoded = decode_command(command)
     if not isinstance(decoded, ListShards):

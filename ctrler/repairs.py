@@ -4,13 +4,14 @@ All this is in the record `repairs`, which exists only from feature level 4 on:
 
     [2, epoch, [gid ...], [[shard, num] ...], [[kind, after, num, [gid ...], text] ...]]
 
-From level 8 on, the requests of recoveries may follow: `[[request id, [lost gid ...], [target gid ...], [[digest, name] ...],
-empty] ...]`. Each excludes other requests for its groups, unless its outcome (`request/<hex id>`) says that it was cancelled.
+From level 8 on, the requests of recoveries may follow: `[[request id, [lost gid ...], [target gid ...], [[digest, name]
+...], empty] ...]`. Each excludes other requests for its groups, unless its outcome (`request/<hex id>`) says that it
+was cancelled.
 
 `shardkv.ctrler` defines the terms. The number of a repair may leave a gap in the history.
 
-**The rule**: a repair is in this record before it is posted, and leaves it before any other change is posted in its place.
-So the number of a change tells whether it is a repair.
+**The rule**: a repair is in this record before it is posted, and leaves it before any other change is posted in its
+place. So the number of a change tells whether it is a repair.
 """
 
 from __future__ import annotations
@@ -78,7 +79,8 @@ class Repairs(NamedTuple):
         return self.retired | self.left_out
 
     def config_numbers(self, first: int, last: int, current: int) -> Iterator[int]:
-        """Yield the configuration numbers from `first` to `last`, both included, without those that repairs have skipped.
+        """Yield the configuration numbers from `first` to `last`, both included, without those that repairs have
+        skipped.
 
         Repairs beyond the configuration `current` are ignored, since they are not in force.
         """
@@ -123,8 +125,8 @@ async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
     """Make `group` give future writes to `shard` higher versions than any key can have had before configuration `num`.
 
     Call this before a group serves an old copy of a shard again, if the shard had moved on to a group that is now lost
-    and may have accepted writes. Otherwise a client could see one version with two different values. Raises `Unavailable`
-    or `Refused`.
+    and may have accepted writes. Otherwise a client could see one version with two different values. Raises
+    `Unavailable` or `Refused`.
     """
     body = await group.command(
         encode_command(RaiseFloor(counter_base_of_config(num), shard)), deadline_s=MAX_GROUP_CALL_TIMEOUT_S

@@ -49,7 +49,8 @@ class RecoveryRequest(NamedTuple):
     """Whether a shard that is in none of the copies is created empty (`--empty`)."""
 
     def is_same_recovery(self, other: RecoveryRequest) -> bool:
-        """Return whether both requests ask for the same recovery. Their ids and the names of their copies may differ."""
+        """Return whether both requests ask for the same recovery. Their ids and the names of their copies may
+        differ."""
         ours, theirs = (
             (request.lost, request.targets, list(dict(request.sources)), request.empty) for request in (self, other)
         )
@@ -171,7 +172,8 @@ class CancelChange(NamedTuple):
     change: int | bytes
     """The change's number, or its request id."""
     accept_loss: bool
-    """Whether a shard returns to its source even if its silent target may have served it. Writes there are then lost."""
+    """Whether a shard returns to its source even if its silent target may have served it. Writes there are then
+    lost."""
 
 
 class ForgetGroup(NamedTuple):
@@ -222,12 +224,14 @@ class ReportMembers(NamedTuple):
 
 
 class GetStanding(NamedTuple):
-    """A peer's regular request for the epoch, the tokens, and whether its group is retired (`shardkv.peer.standing`)."""
+    """A peer's regular request for the epoch, the tokens, and whether its group is retired
+    (`shardkv.peer.standing`)."""
 
     gid: int
     """The peer's group, 0 for a controller."""
     addresses: dict[str, str] | None
-    """The peer's name and address, if its group has ever held shards. So new controllers learn of the cluster's past."""
+    """The peer's name and address, if its group has ever held shards. So new controllers learn of the cluster's
+    past."""
 
 
 class ListRepairs(NamedTuple):

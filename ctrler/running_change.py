@@ -45,7 +45,8 @@ class RunningChange:
         self._asked.update(shards)
 
     async def _read(self) -> None:
-        """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since."""
+        """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled
+        since."""
         state = await self._records.read_state()
         change, num = state.running, self._change.config.num
         if change is None or change.config.num != num:
@@ -55,7 +56,8 @@ class RunningChange:
         self._change, self._state = change, state
 
     async def check(self, group: ShardGroup) -> None:
-        """Raise `ChangeOver` if the change has ended, and `ChangeOutdated` after a cancel or new addresses of `group`."""
+        """Raise `ChangeOver` if the change has ended, and `ChangeOutdated` after a cancel or new addresses of
+        `group`."""
         await self._read()
         if isinstance(group, RetiredGroup):
             return

@@ -1,11 +1,11 @@
 """The `Controller` on the network: the answers to requests.
 
-Each peer of group 0 has a `ControllerService`, and the one that leads the group does the work. It answers direct requests
-at once, and queues the changes for `shardkv.ctrler.leader_loop`, which it runs for as long as it leads.
+Each peer of group 0 has a `ControllerService`, and the one that leads the group does the work. It answers direct
+requests at once, and queues the changes for `shardkv.ctrler.leader_loop`, which it runs for as long as it leads.
 
-**The rule**: a controller can stop anywhere. If it loses leadership during a change, it drops the work and replies MAYBE,
-which means "ask again". The next leader continues from the stored records. The request id of a change makes it safe to ask
-again.
+**The rule**: a controller can stop anywhere. If it loses leadership during a change, it drops the work and replies
+MAYBE, which means "ask again". The next leader continues from the stored records. The request id of a change makes it
+safe to ask again.
 """
 
 from __future__ import annotations
@@ -88,7 +88,8 @@ Administrators have no limit."""
 
 
 def _read_record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
-    """Return the value of the controllers' record `key` in this view of the store, or None if there is no such record."""
+    """Return the value of the controllers' record `key` in this view of the store, or None if there is no such
+    record."""
     reply = decode_reply(machine.read(view, Method.GET, [key.encode()]), OK_FIELD_COUNT_BY_METHOD[Method.GET])
     return versioned_of(reply).value if reply.code is Code.OK else None
 
@@ -96,8 +97,8 @@ def _read_record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | 
 def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster: bytes = b"") -> Routing:
     """Read the current configuration, the next one while a change runs, and the groups' addresses from one view.
 
-    `shards` is the cluster's number of shards, and `cluster` is its id; addresses that another cluster stored are ignored.
-    Raises `CodecError` if a record is damaged.
+    `shards` is the cluster's number of shards, and `cluster` is its id; addresses that another cluster stored are
+    ignored. Raises `CodecError` if a record is damaged.
     """
     record = partial(_read_record, machine, view)
     value = record(CURRENT_CONFIG_KEY)
@@ -117,8 +118,8 @@ def describe_configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
     """Describe the configuration in a view of the controllers' store, for logs and for `shardkv inspect`.
 
     The result has the keys `num`, `json` (the configuration as text) and `next` (the number of the running change, or
-    None). If the records are damaged, this raises nothing, and the key `damaged` says why. Such a peer still starts, but
-    refuses requests.
+    None). If the records are damaged, this raises nothing, and the key `damaged` says why. Such a peer still starts,
+    but refuses requests.
     """
     try:
         routing = read_routing(KvMachine(), view, shards)
@@ -134,10 +135,10 @@ def describe_configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
 class ControllerService:
     """The `shardkv.peer.host.Service` of a controller peer. It answers requests, and makes changes while it leads.
 
-    `group` and `machine` are the peer's Raft node and the state machine that holds the configuration and the controllers'
-    other records. `not_leader(leader)` makes the reply that redirects a client. `on_event` gets events for the peer's
-    log, and `log` gets the internal errors of requests (`shardkv.failures.log_or_reraise`). `Controller` describes the
-    arguments that it shares with this class.
+    `group` and `machine` are the peer's Raft node and the state machine that holds the configuration and the
+    controllers' other records. `not_leader(leader)` makes the reply that redirects a client. `on_event` gets events for
+    the peer's log, and `log` gets the internal errors of requests (`shardkv.failures.log_or_reraise`). `Controller`
+    describes the arguments that it shares with this class.
     """
 
     def __init__(
@@ -214,7 +215,8 @@ class ControllerService:
                 refuse_unknown_method(call)
 
     def _on_direct_request(self, request: DirectRequest, call: Call) -> None:
-        """Answer the most frequent requests from this peer's state. For others, start a task or redirect to the leader."""
+        """Answer the most frequent requests from this peer's state. For others, start a task or redirect to the
+        leader."""
         sender = call.request
         if isinstance(request, Query) and request.num is None:
             # Without a number it asks for the current configuration, as every client does. That needs no task.
@@ -243,7 +245,8 @@ class ControllerService:
     def _not_leader(self, leader: int | None) -> list[Any]:
         """Make the reply that redirects a client to `leader`, or says that none is known.
 
-        Rebuilt controllers add their epoch, so that clients prefer them to old ones (`shardkv.client.controller_caller`).
+        Rebuilt controllers add their epoch, so that clients prefer them to old ones
+        (`shardkv.client.controller_caller`).
         """
         epoch = self.past(self.group.view).epoch
         return [*self._to_leader(leader), epoch] if epoch else self._to_leader(leader)
@@ -283,14 +286,16 @@ class ControllerService:
         return unpack_repairs(_read_record(self.machine, view, REPAIRS_KEY))
 
     def past(self, view: ReadTxn) -> StoredEpochAndShardUse:
-        """Return the controllers' epoch in this view. It is 0 without a configuration, or if the records are damaged."""
+        """Return the controllers' epoch in this view. It is 0 without a configuration, or if the records are
+        damaged."""
         with suppress(CodecError):
             if _read_record(self.machine, view, CURRENT_CONFIG_KEY) is not None:
                 return StoredEpochAndShardUse(self._repairs(view).epoch)
         return StoredEpochAndShardUse()
 
     def broken(self) -> str:
-        """Describe the leader's jobs whose last run failed because of a bug, for the health report. Return "" if none did."""
+        """Describe the leader's jobs whose last run failed because of a bug, for the health report. Return "" if none
+        did."""
         return self._loop.describe_bugs()
 
     def _standing_reply(self, request: GetStanding, view: ReadTxn) -> list[Any]:
@@ -317,8 +322,8 @@ class ControllerService:
         reply = [int(Code.OK), epoch, num, gid in repairs.retired, grants]
         # Only tests and simulations run a service without a replica.
         if self._replica and self._replica.hears_all():
-            # This peer leads, and all other members answer it. So no rebuilt controller can be at these addresses, and a
-            # peer that knows just these need ask only the leader.
+            # This peer leads, and all other members answer it. So no rebuilt controller can be at these addresses, and
+            # a peer that knows just these need ask only the leader.
             reply.append(hash_addresses(self._replica.controllers()))
         return reply
 
@@ -410,8 +415,8 @@ class ControllerService:
     async def _store_address_report(self, gid: int, names: dict[str, str]) -> list[Any]:
         """Store a peer's report, and return the reply: LATER if another report of its group is being stored.
 
-        A group's peers start together, and repeat their reports while a commit is slow. All those reports would write the
-        same record, and each one that lost the race would cost a log entry and try again.
+        A group's peers start together, and repeat their reports while a commit is slow. All those reports would write
+        the same record, and each one that lost the race would cost a log entry and try again.
         """
         if gid in self._reporting:
             return error(Code.LATER)
@@ -426,9 +431,9 @@ class ControllerService:
     async def _store_member_report(self, report: ReportMembers) -> None:
         """Store the addresses that a group's leader reports, and forget those of removed peers.
 
-        Leaders repeat their reports, and most have no news. So if this controller is known to be up to date, it compares
-        the report with its local copy of the stored addresses. A read that a majority confirms would wake the idle
-        controllers each time.
+        Leaders repeat their reports, and most have no news. So if this controller is known to be up to date, it
+        compares the report with its local copy of the stored addresses. A read that a majority confirms would wake the
+        idle controllers each time.
         """
 
         def was_removed(peer: int) -> bool:
@@ -462,7 +467,8 @@ class ControllerService:
         return [int(Code.OK), [list(repair) for repair in posted.made], sorted(posted.retired)]
 
     async def _cancel(self, wanted: int | bytes, accept_loss: bool) -> int:
-        """Cancel a change by its number or request id (see `CancelChange`). Return its number, or 0 if it had not begun.
+        """Cancel a change by its number or request id (see `CancelChange`). Return its number, or 0 if it had not
+        begun.
 
         A repeat gives the same answer, and has no further effect.
         """
@@ -482,8 +488,8 @@ class ControllerService:
     async def _cancel_request(self, request_id: bytes) -> int:
         """Cancel a change that does not run, and return 0. If it has ended already, only return its number.
 
-        Raises `Refused` for an unknown id. Raises `Maybe` if the change is just beginning or being cancelled, so that the
-        client must ask again.
+        Raises `Refused` for an unknown id. Raises `Maybe` if the change is just beginning or being cancelled, so that
+        the client must ask again.
         """
         outcome = await self.controller.records.outcome_of(request_id)
         if outcome is not None:
@@ -557,7 +563,8 @@ class ControllerService:
     # --- the work of the leader --------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Do the leader's work whenever this peer leads, and cancel it when it stops leading. Run until the peer ends."""
+        """Do the leader's work whenever this peer leads, and cancel it when it stops leading. Run until the peer
+        ends."""
         while True:
             if not self.group.is_leader():
                 self._drop_queue()

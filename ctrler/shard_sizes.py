@@ -67,7 +67,8 @@ class ShardSizes:
         timeout_s = GROUP_CALL_TIMEOUT_S
         while True:
             try:
-                # Only the leader answers TICK, so STATUS goes there first. A lagging peer could call a large shard small.
+                # Only the leader answers TICK, so STATUS goes there first. A lagging peer could call a large shard
+                # small.
                 await group.call(Method.TICK, [0], deadline_s=timeout_s, attempt_s=timeout_s)
                 reply = await held_shards(group, timeout_s, timeout_s)
                 return statuses_of(reply) if reply.code is Code.OK else []

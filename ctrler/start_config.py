@@ -19,10 +19,12 @@ from shardkv.store.overlay import Overlay
 
 
 def config_nums_after_replay(state: Engine, entries: Sequence[Entry]) -> tuple[int, int | None]:
-    """Return the numbers of the configuration and of the running change (or None) once `entries` are applied to `state`.
+    """Return the numbers of the configuration and of the running change (or None) once `entries` are applied to
+    `state`.
 
-    The entries are applied only in memory, and `state` stays as it is. The peer applies them for real later in its start,
-    possibly together with entries from a leader. This implements `shardkv.raftlog.recovery.ConfigNumsAfterReplayReader`.
+    The entries are applied only in memory, and `state` stays as it is. The peer applies them for real later in its
+    start, possibly together with entries from a leader. This implements
+    `shardkv.raftlog.recovery.ConfigNumsAfterReplayReader`.
     """
     machine = KvMachine()
     with state.read() as txn:

@@ -3,8 +3,8 @@
 The level of a cluster is that of its controllers. They raise their own first, between two changes, and then that of
 each group. So a change has one level from its beginning to its end, and no group gets ahead of the controllers.
 
-**The rule**: an upgrade can stop anywhere. A group at a lower level goes on serving its shards by the old rules. It is raised
-by the next upgrade, when it joins, or before a shard moves to it or from it (`shardkv.ctrler.move_calls`).
+**The rule**: an upgrade can stop anywhere. A group at a lower level goes on serving its shards by the old rules. It is
+raised by the next upgrade, when it joins, or before a shard moves to it or from it (`shardkv.ctrler.move_calls`).
 """
 
 from __future__ import annotations

@@ -1,32 +1,33 @@
 """Raft: a core without I/O, its log on disk, its network, and the replicated state machine.
 
-Raft lets the *peers* of a *group* agree on a log of commands, which each peer applies to its own copy of a state machine.
-Each peer has two databases: log/ holds the log, the term and the vote, and state/ holds the state machine's tables. Begin
-with `types` and `core`, which has the rules. `node` connects the core to clock, disk and network, and `rsm` applies
-committed entries.
+Raft lets the *peers* of a *group* agree on a log of commands, which each peer applies to its own copy of a state
+machine. Each peer has two databases: log/ holds the log, the term and the vote, and state/ holds the state machine's
+tables. Begin with `types` and `core`, which has the rules. `node` connects the core to clock, disk and network, and
+`rsm` applies committed entries.
 
-**The rule of this package**: the core and its parts (`types`, `messages`, `config`, `log`, `state`, `election`, `follower`,
-`leadership`, `codec`, `invariants`) have no clock and do no I/O. This package imports only `store` from the rest of
-shardkv.
+**The rule of this package**: the core and its parts (`types`, `messages`, `config`, `log`, `state`, `election`,
+`follower`, `leadership`, `codec`, `invariants`) have no clock and do no I/O. This package imports only `store` from the
+rest of shardkv.
 
 Terms, beyond those of the Raft paper:
 
-* A *learner* is a member that receives the log, but does not vote. An *incarnation* is the number of a member's disk, and
-  rises when the disk is replaced. A peer *went back in time* if it runs on an old copy of its disk.
+* A *learner* is a member that receives the log, but does not vote. An *incarnation* is the number of a member's disk,
+  and rises when the disk is replaced. A peer *went back in time* if it runs on an old copy of its disk.
 * A *level*, or feature level, is a version of the rules by which peers apply the log.
 * A *position* is an entry's term and index. The log's *base* is the position of its last compacted entry.
-* The *hard state* is a peer's term and vote, with its mode and a few positions. A *save* writes it to log/, together with
-  new entries. A *promise* is a message that must wait for a save.
-* A peer's *state* is its state machine's data. The effects of applied entries stay in memory until a *flush* writes them to
-  state/. That has two sets of tables, or *slots*: the *live* one holds the state, and the other can receive a snapshot.
+* The *hard state* is a peer's term and vote, with its mode and a few positions. A *save* writes it to log/, together
+  with new entries. A *promise* is a message that must wait for a save.
+* A peer's *state* is its state machine's data. The effects of applied entries stay in memory until a *flush* writes
+  them to state/. That has two sets of tables, or *slots*: the *live* one holds the state, and the other can receive a
+  snapshot.
 * A peer is *short of space* if its disk is nearly full, or a database is near its size limit.
 * The *journal* is a peer's history of starts, stops, votes and changes of role. It is in log/, for `shardkv inspect`.
 * A *turn* is one pass of a node's loop.
 * A group is *idle* if it has had no work for a while. Its leader then sends heartbeats only rarely.
 * A *lease* is the short time after a confirmed heartbeat in which no other leader can be elected. A leader that uses it
   answers reads without asking a majority.
-* The *group's time* is the clock that the leader keeps for all peers and writes into entries, in ms since 1970. `now` is a
-  peer's own monotonic clock, in seconds.
+* The *group's time* is the clock that the leader keeps for all peers and writes into entries, in ms since 1970. `now`
+  is a peer's own monotonic clock, in seconds.
 * An *alarm* is a command that the state machine wants applied at a certain time, for example to delete expired keys.
 
 The core:

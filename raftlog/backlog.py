@@ -16,8 +16,8 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import Entry
 
 MAX_BACKLOG_BYTES, MAX_BACKLOG_AGE_S = 8 << 20, 1.0
-"""A backlog is long if it has more than `MAX_BACKLOG_BYTES` bytes, or has not been empty for more than `MAX_BACKLOG_AGE_S`
-seconds."""
+"""A backlog is long if it has more than `MAX_BACKLOG_BYTES` bytes, or has not been empty for more than
+`MAX_BACKLOG_AGE_S` seconds."""
 
 
 class _BacklogNode(Protocol):
@@ -50,7 +50,8 @@ class Backlog:
 
     @property
     def has_work(self) -> bool:
-        """Whether an entry can be applied now: one is waiting, and it need not wait for a running flush to free memory."""
+        """Whether an entry can be applied now: one is waiting, and it need not wait for a running flush to free
+        memory."""
         return bool(self.entries) and not (self._node.rsm.flushing is not None and self.is_full())
 
     def add(self, committed: Sequence[Entry]) -> None:
@@ -60,7 +61,8 @@ class Backlog:
         self.entries += committed
 
     def is_long(self) -> bool:
-        """Return whether so many entries wait to be applied, or have waited so long, that a follower must take no new ones.
+        """Return whether so many entries wait to be applied, or have waited so long, that a follower must take no new
+        ones.
 
         Otherwise its backlog could grow without end. Its log would also look complete, so it could become a leader that
         serves nothing for a long time.

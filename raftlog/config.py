@@ -22,15 +22,16 @@ class RaftConfig:
     raises `ValueError`, which says what is allowed."""
 
     heartbeat_s: float = DEFAULT_HEARTBEAT_MS / 1000
-    """The time between two heartbeats of a leader. In an idle group, a follower may also learn of a commit this late."""
+    """The time between two heartbeats of a leader. In an idle group, a follower may also learn of a commit this
+    late."""
     idle_after_s: float = 1.0
     """A group is idle when nothing has happened for this long."""
     idle_heartbeat_s: float = 1.0
     """The time between two heartbeats in an idle group. Its followers wait this much longer for a heartbeat, so all
     peers must use the same value. If it equals `heartbeat_s`, no group is ever idle."""
     election_min_s: float = DEFAULT_ELECTION_TIMEOUT_MS / 1000
-    """The shortest election timeout, at least two heartbeats. For this long a peer that hears a leader votes for
-    nobody else, and a leader's lease lasts nearly as long. So no peer may have a shorter one than a leader with a lease."""
+    """The shortest election timeout, at least two heartbeats. For this long a peer that hears a leader votes for nobody
+    else, and a leader's lease lasts nearly as long. So no peer may have a shorter one than a leader with a lease."""
     election_max_s: float = 2 * DEFAULT_ELECTION_TIMEOUT_MS / 1000
     """The longest election timeout. A leader that cannot reach a majority for this long steps down. A restarted peer
     does not vote for this long."""

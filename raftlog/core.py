@@ -83,7 +83,8 @@ INFINITY = float("inf")
 
 
 class RaftCore:
-    """The Raft state of one peer and the rules over it, without I/O. All methods are synchronous, and one task calls them.
+    """The Raft state of one peer and the rules over it, without I/O. All methods are synchronous, and one task calls
+    them.
 
     `now` is the time in seconds of any monotonic clock. `rng` draws the election timeouts.
     """
@@ -165,10 +166,11 @@ class RaftCore:
                     election.resend_vote_requests(state, role, now)  # a request or its reply may be lost
 
     def _hand_over(self, now: float, within_s: float) -> None:
-        """Give up the leadership because this peer's disk is slow, and tell the voter with the longest log to take over.
+        """Give up the leadership because this peer's disk is slow, and tell the voter with the longest log to take
+        over.
 
-        That voter must have saved its last entries within `within_s` seconds; if there is none, this peer goes on leading.
-        Its disk has to be much faster, because a new leader must save a vote first, and then an entry.
+        That voter must have saved its last entries within `within_s` seconds; if there is none, this peer goes on
+        leading. Its disk has to be much faster, because a new leader must save a vote first, and then an entry.
         """
         state = self.state
         if (
@@ -207,16 +209,16 @@ class RaftCore:
         return True
 
     def unreachable(self, peer: PeerId, now: float) -> None:
-        """Tell the core that the connection to `peer` has broken and that a new attempt to connect has failed. If that peer
-        is the leader, the group may replace it without waiting for a timeout (`shardkv.raftlog.failover`)."""
+        """Tell the core that the connection to `peer` has broken and that a new attempt to connect has failed. If that
+        peer is the leader, the group may replace it without waiting for a timeout (`shardkv.raftlog.failover`)."""
         self.state.at(now)
         failover.on_unreachable(self.state, peer, now)
 
     def on_partial_message(self, peer: PeerId, now: float) -> None:
         """Tell the core that a part of a long message to or from `peer` has arrived, so the peer is alive.
 
-        Heartbeats or their replies wait behind such a message on the connection, so their absence must not be taken for a
-        failure of the peer. This only postpones timeouts: it confirms no read, extends no lease and commits nothing.
+        Heartbeats or their replies wait behind such a message on the connection, so their absence must not be taken for
+        a failure of the peer. This only postpones timeouts: it confirms no read, extends no lease and commits nothing.
         """
         state = self.state
         role = state.role
@@ -243,8 +245,9 @@ class RaftCore:
         self._dispatch(envelope.sender, message, now)
 
     def _apply_term_rule(self, sender: PeerId, message: Message, now: float) -> bool:
-        """Compare the message's term with this peer's, before any other rule (section 5.1). A greater term makes this peer
-        a follower, and a message of an older term has no effect. Return whether the message must be processed further."""
+        """Compare the message's term with this peer's, before any other rule (section 5.1). A greater term makes this
+        peer a follower, and a message of an older term has no effect. Return whether the message must be processed
+        further."""
         state = self.state
         if message.term > state.term:
             match message:
@@ -293,9 +296,9 @@ class RaftCore:
                 if isinstance(state.role, Leader):
                     self._on_follower_reply(state.role, sender, message, now)
             case TransferNow():
-                # A successor must be electable and have a state. Just after a restart (`quiet_until`) it votes for nobody,
-                # not even itself, because it may have forgotten a leader that holds a lease.
-                # The test of the role is defensive: only the leader of this term sends this message.
+                # A successor must be electable and have a state. Just after a restart (`quiet_until`) it votes for
+                # nobody, not even itself, because it may have forgotten a leader that holds a lease. The test of the
+                # role is defensive: only the leader of this term sends this message.
                 if state.may_lead and now >= state.quiet_until and not isinstance(state.role, Leader):
                     state.mark("transfer received")
                     state.last_leader = (state.term, sender)
@@ -351,8 +354,8 @@ class RaftCore:
     def propose_many(self, items: Sequence[Proposal], now: float) -> list[LogId | ProposalRefusal]:
         """Ask this peer to append the `items` to the log, and return for each its position or why it was refused.
 
-        A position means only that the leader has the entry. The entry is committed if exactly this position later appears
-        in `Effects.committed`. A refused proposal certainly has no effect.
+        A position means only that the leader has the entry. The entry is committed if exactly this position later
+        appears in `Effects.committed`. A refused proposal certainly has no effect.
         """
         state = self.state
         state.at(now)
@@ -366,8 +369,8 @@ class RaftCore:
         return leadership.proposal_room_bytes(self.state)
 
     def read(self, token: Any, now: float) -> None:
-        """Ask for permission to do a linearizable read. A later `take_effects()` returns exactly one `ReadDone` with this
-        `token`. It says whether the read may be answered."""
+        """Ask for permission to do a linearizable read. A later `take_effects()` returns exactly one `ReadDone` with
+        this `token`. It says whether the read may be answered."""
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -389,8 +392,8 @@ class RaftCore:
     def lease_until(self) -> float:
         """Return the end of this leader's lease, on the clock of `now`, or minus infinity if it has none.
 
-        A read need not be confirmed by a majority if the clock is still below this time *after* the value was read. A peer
-        may read in this way only if lease reads are turned on for it (`CoreState.uses_lease`).
+        A read need not be confirmed by a majority if the clock is still below this time *after* the value was read. A
+        peer may read in this way only if lease reads are turned on for it (`CoreState.uses_lease`).
         """
         role = self.state.role
         return leadership.lease_until(self.state, role) if isinstance(role, Leader) else -INFINITY
@@ -405,15 +408,15 @@ class RaftCore:
                 leadership.hand_over_if_short_of_space(self.state, self.state.role, self.state.now)
 
     def short_of_space(self) -> bool:
-        """Return whether writes that need space must be refused: this peer is short of disk space, or it leads a group in
-        which no majority has enough."""
+        """Return whether writes that need space must be refused: this peer is short of disk space, or it leads a group
+        in which no majority has enough."""
         role = self.state.role
         return leadership.short_of_space(self.state, role) if isinstance(role, Leader) else self.state.no_space
 
     def transfer(self, to: PeerId, now: float) -> bool:
-        """Begin to hand the leadership to the peer `to`, which takes over as soon as it has the whole log. Proposals are
-        refused meanwhile, for `election_max_s` at most. Return False if this peer does not lead, or if `to` is not another
-        voter."""
+        """Begin to hand the leadership to the peer `to`, which takes over as soon as it has the whole log. Proposals
+        are refused meanwhile, for `election_max_s` at most. Return False if this peer does not lead, or if `to` is not
+        another voter."""
         state = self.state
         state.at(now)
         self._check_quorum(now)
@@ -461,7 +464,8 @@ class RaftCore:
     # --- the disk ------------------------------------------------------------------------------------------------
 
     def saved(self, ticket: int, now: float) -> None:
-        """Record that the save with this `ticket` is durable. Its promises leave, and a leader may commit its entries."""
+        """Record that the save with this `ticket` is durable. Its promises leave, and a leader may commit its
+        entries."""
         state = self.state
         state.at(now)
         # A slow disk does not mean that the leader is silent.
@@ -472,7 +476,8 @@ class RaftCore:
             leadership.maybe_commit(state, state.role)
 
     def on_save_waiting(self, now: float) -> None:
-        """Record that the save still waits for space, so the time up to `now` does not count as a slow or stalled disk."""
+        """Record that the save still waits for space, so the time up to `now` does not count as a slow or stalled
+        disk."""
         self.state.at(now)
         if self.state.durability.in_flight_since is not None:
             self.state.durability.in_flight_since = now
@@ -564,8 +569,8 @@ class RaftCore:
     def entries_read(self, wanted: EntriesWanted, prev: LogId, entries: tuple[Entry, ...], now: float) -> None:
         """Send a peer that is behind the old entries that `Effects.entries_wanted` has asked for.
 
-        `entries` begin at `wanted.first`, and `prev` is the position before them. `entries` is empty if they are no longer
-        on the disk, or are damaged.
+        `entries` begin at `wanted.first`, and `prev` is the position before them. `entries` is empty if they are no
+        longer on the disk, or are damaged.
         """
         state = self.state
         state.at(now)
@@ -581,8 +586,8 @@ class RaftCore:
             role.progress[peer].snapshot_at = at
 
     def snapshot_ended(self, peer: PeerId) -> None:
-        """Tell the core that sending a snapshot to `peer` has failed. The core asks for a new attempt when it next hears
-        from the peer."""
+        """Tell the core that sending a snapshot to `peer` has failed. The core asks for a new attempt when it next
+        hears from the peer."""
         role = self.state.role
         if isinstance(role, Leader) and peer in role.progress and role.progress[peer].send_mode is SendMode.SNAPSHOT:
             role.progress[peer].probe(role.progress[peer].match + 1)
@@ -595,8 +600,8 @@ class RaftCore:
         return isinstance(role, Leader) and leadership.follower_may_drop_state(self.state, role, peer, at, now)
 
     def drop_state(self) -> bool:
-        """Give up this follower's state to make room for a snapshot, if that is possible now. After True, the caller must
-        empty state/."""
+        """Give up this follower's state to make room for a snapshot, if that is possible now. After True, the caller
+        must empty state/."""
         return follower.drop_state_for_snapshot_space(self.state)
 
     def begin_install(self, at: LogId) -> bool:
@@ -625,8 +630,8 @@ class RaftCore:
     # --- effects -------------------------------------------------------------------------------------------------
 
     def take_effects(self) -> Effects:
-        """Return what the node must do now: what to save, send and apply. Call this until it returns `NO_EFFECTS`. More input
-        may be given before the effects have been carried out."""
+        """Return what the node must do now: what to save, send and apply. Call this until it returns `NO_EFFECTS`. More
+        input may be given before the effects have been carried out."""
         state = self.state
         if isinstance(state.role, Leader):
             # All reads that were queued since the last round share one heartbeat round.

@@ -20,8 +20,8 @@ from shardkv.raftlog.types import PeerId
 
 
 def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool = False) -> bool:
-    """Start an election. With `pre`, only ask the voters whether this peer could win (a pre-vote); otherwise begin a new
-    term and ask for their votes. `transfer` says that the leader has asked this peer to take over.
+    """Start an election. With `pre`, only ask the voters whether this peer could win (a pre-vote); otherwise begin a
+    new term and ask for their votes. `transfer` says that the leader has asked this peer to take over.
 
     Return True if this peer has won already, which happens only in a pre-vote in which it is the only voter.
     """
@@ -47,7 +47,8 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
 
 
 def _election_cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
-    """Return, for the journal, why this peer starts an election, and who led the term that it leaves (None if unknown)."""
+    """Return, for the journal, why this peer starts an election, and who led the term that it leaves (None if
+    unknown)."""
     if state.last_leader is None:
         return Cause.START, None
     term, leader = state.last_leader
@@ -102,8 +103,8 @@ def lost(state: CoreState) -> bool:
 def has_recent_leader(state: CoreState, now: float) -> bool:
     """Return whether this peer must refuse its vote because it leads, or has heard a leader a short time ago.
 
-    That holds even in a greater term, because the leader's lease depends on it. The exception is a leader without a lease
-    whose process is known to have died (`shardkv.raftlog.failover`).
+    That holds even in a greater term, because the leader's lease depends on it. The exception is a leader without a
+    lease whose process is known to have died (`shardkv.raftlog.failover`).
     """
     heard = now - state.leader_heard < state.config.election_min_s and not state.loss.lost
     return isinstance(state.role, Leader) or heard
@@ -185,7 +186,8 @@ def _yield_to_candidate(state: CoreState, sender: PeerId, message: RequestVote, 
 
 
 def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: float) -> bool:
-    """Count a voter's reply to this peer's request for a vote or a pre-vote. Return True if this peer has won with it."""
+    """Count a voter's reply to this peer's request for a vote or a pre-vote. Return True if this peer has won with
+    it."""
     role = state.role
     # Only a real vote carries the voter's clocks, from which the winner sets the group's time.
     # The test of the term is defensive: `RaftCore.step` passes on no real vote of another term.

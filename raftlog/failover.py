@@ -63,8 +63,8 @@ def _schedule_pre_vote(state: CoreState, now: float) -> None:
     """If a majority has lost the leader, set the time of this peer's pre-vote. A peer without a state takes no turn,
     because others can serve clients."""
     loss = state.loss
-    # Others' reports are not enough: this peer must have lost the leader too. Then `without_lease` names that leader; its
-    # test is only for the type checker.
+    # Others' reports are not enough: this peer must have lost the leader too. Then `without_lease` names that leader;
+    # its test is only for the type checker.
     if not loss.lost or loss.without_lease is None or not _would_vote(state, now) or state.needs_snapshot:
         return
     term, leader = loss.without_lease

@@ -31,11 +31,12 @@ def on_leader_contact(state: CoreState, leader: PeerId, now: float, silence_s: f
 
 
 def end_idle(state: CoreState, role: Follower, now: float) -> None:
-    """Make the follower of an idle group check on its leader now, because the leader may have gone or somebody needs it.
+    """Make the follower of an idle group check on its leader now, because the leader may have gone or somebody needs
+    it.
 
-    The follower asks for a heartbeat, and starts an election if none comes. The election timeout counts from one heartbeat
-    interval ago, as it would in a busy group. But the election never starts earlier than `election_min_s` after the leader
-    was last heard, because the leader may answer reads alone for that long (its lease).
+    The follower asks for a heartbeat, and starts an election if none comes. The election timeout counts from one
+    heartbeat interval ago, as it would in a busy group. But the election never starts earlier than `election_min_s`
+    after the leader was last heard, because the leader may answer reads alone for that long (its lease).
     """
     role.idle_until, role.asked_until = now, now + state.config.heartbeat_s / 2
     state.reset_election_timer(max(now - state.config.heartbeat_s, state.leader_heard))
@@ -44,8 +45,8 @@ def end_idle(state: CoreState, role: Follower, now: float) -> None:
 
 
 def well_formed(message: AppendEntries) -> bool:
-    """Return whether the entries of a message are consistent: they follow `prev` without a gap, their terms never decrease,
-    and no term is greater than the sender's."""
+    """Return whether the entries of a message are consistent: they follow `prev` without a gap, their terms never
+    decrease, and no term is greater than the sender's."""
     last = message.prev
     for entry in message.entries:
         if entry.id.index != last.index + 1 or not last.term <= entry.id.term <= message.term:
@@ -173,8 +174,8 @@ def _reply_to_heartbeat(state: CoreState, leader: PeerId, role: Follower, contex
 def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, now: float) -> None:
     """Handle one chunk of the leader's snapshot, and pass it on to the node, which collects the chunks.
 
-    The core learns that the leader is alive, and that the snapshot's last entry is committed. If this peer's log has that
-    entry, the node then sees that it needs no snapshot.
+    The core learns that the leader is alive, and that the snapshot's last entry is committed. If this peer's log has
+    that entry, the node then sees that it needs no snapshot.
     """
     on_leader_contact(state, sender, now)
     if state.forked:  # it may be the last peer that has some acknowledged writes
@@ -189,9 +190,9 @@ def begin_install(state: CoreState, at: LogId) -> bool:
     """Begin to install the completely received snapshot of position `at`, and return True. Until `finish_install`, new
     entries are dropped and only the hard state is saved.
 
-    Return False if the snapshot brings nothing new, if this peer leads, or while its hard state is not durable. The leader
-    sends it again if it is still needed. A peer that has lost its state also accepts an older snapshot, as long as that
-    reaches its last applied index.
+    Return False if the snapshot brings nothing new, if this peer leads, or while its hard state is not durable. The
+    leader sends it again if it is still needed. A peer that has lost its state also accepts an older snapshot, as long
+    as that reaches its last applied index.
     """
     needed = at.index > state.commit or (state.needs_snapshot and at.index >= state.applied)
     if not needed or not state.durability.hard_durable or isinstance(state.role, Leader):
@@ -217,8 +218,8 @@ def drop_state_for_snapshot_space(state: CoreState) -> bool:
 
 
 def finish_install(state: CoreState, at: LogId, membership: Membership) -> None:
-    """Update the core's state after the snapshot of position `at` has become durable: the log now begins after `at`, and
-    everything up to there counts as committed and applied."""
+    """Update the core's state after the snapshot of position `at` has become durable: the log now begins after `at`,
+    and everything up to there counts as committed and applied."""
     assert state.installing == at, f"installing {state.installing}, not {at}"
     state.installing = None
     if state.log.term_at(at.index) not in (None, at.term):

@@ -133,7 +133,8 @@ class GroupClock:
         return self.known_time_ms() or self._wall_ms()
 
     def begin(self, last_ms: int, voters: Sequence[VoterClockOffsets]) -> None:
-        """Begin a term as its leader. `last_ms` is the latest time in the log, `voters` are the other peers that voted."""
+        """Begin a term as its leader. `last_ms` is the latest time in the log, `voters` are the other peers that
+        voted."""
         known = [voter.group_ahead_ms for voter in voters if voter.group_ahead_ms is not None]
         if self.fresh_time_ms():
             known.append(0)
@@ -173,7 +174,8 @@ class GroupClock:
         self._stored = stored
 
     def peek_time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
-        """Return what `take_time_to_store` would, without counting it as stored. For a caller whose commit may not happen."""
+        """Return what `take_time_to_store` would, without counting it as stored. For a caller whose commit may not
+        happen."""
         time_ms, wall_ms, stored = self.known_time_ms(), self._wall_ms(), self._stored
         if not time_ms:
             return None

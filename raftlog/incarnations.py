@@ -19,8 +19,9 @@ has a member of Q. That member refuses, as for any candidate that lacks a commit
 terms before T are outdated for all of Q. So the old disk neither leads after T, nor commits anything after E. If E is
 never committed, no second disk is made, and the old one is an ordinary peer, some of whose replies are lost.
 
-Rule 2 needs both others. Without rule 1 or rule 3, both disks can vote in one term, and elect two leaders. Programs before
-0.9.0 lack rule 3. So rule 2 holds only for a sender that says in its handshake that it has rule 3 (`Sender.yields`).
+Rule 2 needs both others. Without rule 1 or rule 3, both disks can vote in one term, and elect two leaders. Programs
+before 0.9.0 lack rule 3. So rule 2 holds only for a sender that says in its handshake that it has rule 3
+(`Sender.yields`).
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ def reason_to_ignore_sender(
     whether the question is about requests (`messages.Request`) or about replies.
 
     `committed` is the receiver's membership at its commit index, and `latest` the last one in its log. If it has no log
-    yet, it goes by `first`, the lowest incarnation that its settings allow. A higher incarnation than the expected one is
-    always accepted, because the receiver may be behind.
+    yet, it goes by `first`, the lowest incarnation that its settings allow. A higher incarnation than the expected one
+    is always accepted, because the receiver may be behind.
     """
     # An uncommitted removal does not count, because it may still be truncated.
     if committed.has_removed(sender.id):
@@ -60,8 +61,8 @@ def reason_to_ignore_sender(
     elif request and sender.yields:
         lowest = agreed or 0  # rule 2: only a committed replacement counts
     elif agreed is None and not (added and added.disk):
-        # The sender's addition may still be truncated, so its incarnation binds nobody. But an admitted disk (`added.disk`)
-        # proves that the addition is committed, even if the receiver has not heard so.
+        # The sender's addition may still be truncated, so its incarnation binds nobody. But an admitted disk
+        # (`added.disk`) proves that the addition is committed, even if the receiver has not heard so.
         lowest = 0
     else:
         # `latest` lacks a sender whose removal is not committed, and `agreed` still holds for it.

@@ -141,8 +141,8 @@ def fork_error(forked: str, why: str) -> StoreError:
 
 
 def _stop_damaged_peer(node: _IntegrityNode, damage: CorruptRecord) -> None:
-    """End a peer whose state is wrong. After a `CorruptRecord` it starts again by itself, with an empty state. A peer that
-    has seen a fork must not: it would forget what it has committed, and may be the last one with some acknowledged
+    """End a peer whose state is wrong. After a `CorruptRecord` it starts again by itself, with an empty state. A peer
+    that has seen a fork must not: it would forget what it has committed, and may be the last one with some acknowledged
     writes."""
     if forked := node.core.state.forked:
         node.fatal(fork_error(forked, str(damage)))
@@ -270,7 +270,8 @@ class Scrub:
     # --- log/ --------------------------------------------------------------------------------------------------------
 
     def _repair(self, error: CorruptRecord) -> None:
-        """Rewrite or delete a damaged record of log/, and report it. An error without a key concerns the whole table."""
+        """Rewrite or delete a damaged record of log/, and report it. An error without a key concerns the whole
+        table."""
         node, table, key = self._node, error.table, error.key
         if not key:
             node.trouble(
@@ -324,8 +325,8 @@ class Scrub:
         return _OUTCOME_REWRITTEN
 
     def _write_meta(self, key: bytes) -> str:
-        """Write a record of the table meta again, and return the outcome. A compaction or an installation writes the same
-        records, so do nothing during one: if there still is damage, the next round finds it."""
+        """Write a record of the table meta again, and return the outcome. A compaction or an installation writes the
+        same records, so do nothing during one: if there still is damage, the next round finds it."""
         node, stamp = self._node, self._stamp
         state, log = node.core.state, node.core.state.log
         if node.maintenance.compacting or state.installing is not None:

@@ -1,8 +1,8 @@
 """What must always be true of a Raft core and of a group, as code. Tests and simulations run these checks after every
 step.
 
-`check` looks at one core, `check_transition` at its change since the last check, and `check_effects` at what it returns.
-`GroupHistoryChecker` watches all cores of a group, and remembers what they must never contradict (figure 3).
+`check` looks at one core, `check_transition` at its change since the last check, and `check_effects` at what it
+returns. `GroupHistoryChecker` watches all cores of a group, and remembers what they must never contradict (figure 3).
 
 **The rule of this module**: a check reads a core and never changes it. It looks only at entries above the commit
 index, so it costs the same for a long log. Only `GroupHistoryChecker.check_logs` compares whole logs.
@@ -183,9 +183,9 @@ def _check_progress(core: RaftCore, peer: PeerId, progress: Progress, last: int)
 
 
 class CoreCapture(NamedTuple):
-    """A copy of a core's state at an earlier time, for `check_transition`. `tail` holds a leader's entries above `commit`.
-    `rounds` holds the (context, index) of the waiting read rounds, of which the first `confirmed` are confirmed.
-    `counting` lists the peers that count for a majority while reads wait."""
+    """A copy of a core's state at an earlier time, for `check_transition`. `tail` holds a leader's entries above
+    `commit`. `rounds` holds the (context, index) of the waiting read rounds, of which the first `confirmed` are
+    confirmed. `counting` lists the peers that count for a majority while reads wait."""
 
     now: float
     me: PeerId
@@ -292,7 +292,8 @@ def _check_log_step(core: RaftCore, before: CoreCapture, after: CoreCapture) -> 
 
 
 def _check_majority_has(core: RaftCore, leader: Leader, after: CoreCapture) -> None:
-    """Check that a majority has a newly committed entry on disk. The leader's own copy counts only when it is durable."""
+    """Check that a majority has a newly committed entry on disk. The leader's own copy counts only when it is
+    durable."""
     durable = {peer: progress.match for peer, progress in leader.progress.items()} | {core.state.me: after.stable}
     voters = core.state.membership.voters
     if 2 * sum(durable.get(voter.id, 0) >= after.commit.index for voter in voters) <= len(voters):
@@ -322,8 +323,8 @@ def _check_continuing_leader(core: RaftCore, before: CoreCapture, after: CoreCap
 
 
 def _check_confirmed(core: RaftCore, before: CoreCapture, context: int, index: int) -> None:
-    """Check that a majority has confirmed the round. Since `before`, a voter may have done so and then come, gone or ceased
-    to count."""
+    """Check that a majority has confirmed the round. Since `before`, a voter may have done so and then come, gone or
+    ceased to count."""
     state, leader = core.state, core.state.role
     assert isinstance(leader, Leader)
     seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts or peer in before.counting]

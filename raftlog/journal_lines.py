@@ -1,7 +1,7 @@
 """The names of the journal lines that say why something happened to a peer.
 
-The names are on disk, so they never change. Older releases refuse a line with more items, but accept any name and show it
-as it is. So each fact is a line of its own, and a number is part of the name.
+The names are on disk, so they never change. Older releases refuse a line with more items, but accept any name and show
+it as it is. So each fact is a line of its own, and a number is part of the name.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from enum import StrEnum
 class Cause(StrEnum):
     """Why a peer has started an election, as far as it can tell.
 
-    Such a line follows each line "candidate". Its `peer` is the leader of the term before, or None if the candidate knew
-    none.
+    Such a line follows each line "candidate". Its `peer` is the leader of the term before, or None if the candidate
+    knew none.
     """
 
     TIMEOUT = "election cause: timeout"
@@ -30,11 +30,13 @@ NO_MAJORITY_HEARD = "heard no majority"
 """A leader steps down because too few of its followers answer. The line "follow" comes next."""
 
 LEADERLESS = "has no leader"
-"""The peer has known no leader for two seconds. It writes its journal now, and again as soon as it has a leader. So while
-it runs, it still has none unless a later line "follow" or "leader" says so, or its disk has run short of space since."""
+"""The peer has known no leader for two seconds. It writes its journal now, and again as soon as it has a leader. So
+while it runs, it still has none unless a later line "follow" or "leader" says so, or its disk has run short of space
+since."""
 
 PAUSED_LINE_PREFIX = "paused for ms: "
-"""A leader did not run for so long that a follower may have timed out. The name ends with how late its heartbeat was."""
+"""A leader did not run for so long that a follower may have timed out. The name ends with how late its heartbeat
+was."""
 
 COMPACTED_LINE_PREFIX = "compacted up to "
 """The log was compacted. The name ends with the index of the last entry that was removed."""
@@ -67,5 +69,5 @@ SNAPSHOT_REPLACED_ENTRIES = "snapshot replaces entries {} to {}"
 committed."""
 
 CAUGHT_UP = "caught up at entry {}"
-"""A peer that has started has every entry that its leader, the line's `peer`, has called committed. If one run has two such
-lines, the later one counts."""
+"""A peer that has started has every entry that its leader, the line's `peer`, has called committed. If one run has two
+such lines, the later one counts."""

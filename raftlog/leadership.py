@@ -57,8 +57,8 @@ def append_empty(state: CoreState, leader: Leader) -> LogId:
 def sync_progress_with_membership(state: CoreState, leader: Leader, now: float) -> None:
     """Keep a `Progress` for each other member, and for nobody else.
 
-    A peer with a new incarnation gets a fresh one, and does not count for a majority until it reports that it has caught
-    up.
+    A peer with a new incarnation gets a fresh one, and does not count for a majority until it reports that it has
+    caught up.
     """
     peers = state.peers()
     for peer in peers:
@@ -90,9 +90,9 @@ class ProposalRefusal(IntEnum):
 def propose(
     state: CoreState, leader: Leader, proposals: Sequence[Proposal], now: float
 ) -> list[LogId | ProposalRefusal]:
-    """Append to the leader's log, in order, each proposal that fits within the limit on uncommitted bytes. Return, for each
-    proposal, its position in the log or why it was refused. All are refused while the leader is handing over to another
-    peer."""
+    """Append to the leader's log, in order, each proposal that fits within the limit on uncommitted bytes. Return, for
+    each proposal, its position in the log or why it was refused. All are refused while the leader is handing over to
+    another peer."""
     outcomes: list[LogId | ProposalRefusal] = []
     room = proposal_room_bytes(state)
     for proposal in proposals:
@@ -139,9 +139,9 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
     """Send each peer the entries that it may get now. Peers that need the same entries share one message, encoded once.
 
     A learner gets nothing before the first entry of this term is committed. Otherwise it could be the only running peer
-    with an entry of this term. A candidate whose log already makes the learner a voter would then need the learner's vote,
-    and be refused for its older log. The learner itself does not campaign, so nobody would be elected. Holding entries back
-    is safe: it looks like a slow network, and a learner counts for no majority.
+    with an entry of this term. A candidate whose log already makes the learner a voter would then need the learner's
+    vote, and be refused for its older log. The learner itself does not campaign, so nobody would be elected. Holding
+    entries back is safe: it looks like a slow network, and a learner counts for no majority.
     """
     last = state.log.last.index
     shared: dict[int, AppendEntries] = {}
@@ -195,8 +195,8 @@ def _may_send(state: CoreState, progress: Progress) -> bool:
 
 
 def _request_old_entries(state: CoreState, peer: PeerId, progress: Progress) -> None:
-    """Serve a follower whose next entry is no longer in memory: ask the node to read the entries from the disk, or to send
-    a snapshot if they are not there either."""
+    """Serve a follower whose next entry is no longer in memory: ask the node to read the entries from the disk, or to
+    send a snapshot if they are not there either."""
     if progress.next > state.sendable_after:
         progress.reading = True
         state.entries_wanted.append(EntriesWanted(peer, progress.next))
@@ -215,8 +215,8 @@ def on_entries_read(
     """Send a follower the old entries that the node has read from the disk for it, unless it no longer needs them. If
     nothing could be read, try again when the follower is next heard.
 
-    `wanted` is the request for the read, and names the follower and the first index. `prev` is the log position just before
-    `entries`.
+    `wanted` is the request for the read, and names the follower and the first index. `prev` is the log position just
+    before `entries`.
     """
     progress = leader.progress.get(wanted.peer)
     if progress is None or not progress.reading:
@@ -235,11 +235,11 @@ def on_entries_read(
 
 
 def oldest_index_followers_need(state: CoreState, now: float) -> int:
-    """Return the index of the oldest entry that a peer which is behind still needs, or the index after the last entry if no
-    peer is behind.
+    """Return the index of the oldest entry that a peer which is behind still needs, or the index after the last entry
+    if no peer is behind.
 
-    A leader knows which peers are behind, and tells its followers in its heartbeats. For peers that it has not heard yet, a
-    new leader uses what the last leader told it.
+    A leader knows which peers are behind, and tells its followers in its heartbeats. For peers that it has not heard
+    yet, a new leader uses what the last leader told it.
     """
     nobody = state.log.last.index + 1
     role = state.role
@@ -259,8 +259,8 @@ def oldest_index_followers_need(state: CoreState, now: float) -> int:
 
 
 def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: AppendReply, now: float) -> None:
-    """Handle a follower's reply to entries. If it has stored them, record that and perhaps commit them. If it has refused
-    them, look further back for the point where the two logs agree, one term at a time."""
+    """Handle a follower's reply to entries. If it has stored them, record that and perhaps commit them. If it has
+    refused them, look further back for the point where the two logs agree, one term at a time."""
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -283,8 +283,9 @@ def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: A
 
 
 def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message: HeartbeatReply, now: float) -> None:
-    """Handle a follower's reply to a heartbeat: record how far its log is, and find out whether an append or its reply was
-    lost. An append that has arrived and waits for the follower's disk is not sent again, however long that takes."""
+    """Handle a follower's reply to a heartbeat: record how far its log is, and find out whether an append or its reply
+    was lost. An append that has arrived and waits for the follower's disk is not sent again, however long that takes.
+    """
     progress = leader.progress.get(sender)
     if progress is None:
         return
@@ -322,8 +323,8 @@ def _record_reply(state: CoreState, leader: Leader, progress: Progress, context:
     progress.heard = now
     counted, progress.counts = progress.counts, counts and not progress.release_at
     if progress.counts and not counted:
-        # What it acknowledged while it did not count may complete a majority, and it will not say so again. This is safe
-        # because the next acknowledgement of any other peer would count the same `match`.
+        # What it acknowledged while it did not count may complete a majority, and it will not say so again. This is
+        # safe because the next acknowledgement of any other peer would count the same `match`.
         maybe_commit(state, leader)
     if context > progress.context:
         progress.context = context
@@ -333,15 +334,16 @@ def _record_reply(state: CoreState, leader: Leader, progress: Progress, context:
 
 
 MIN_BYTES_TO_MEASURE_LINK = 16 << 10
-"""The speed of a link is measured only while more than this many bytes are in flight, because fewer say nothing about it."""
+"""The speed of a link is measured only while more than this many bytes are in flight, because fewer say nothing about
+it."""
 
 
 def _measure_link_speed(progress: Progress, received: int, now: float) -> None:
-    """Measure the speed of the link to a follower, which has now received the log up to the index `received`. The result
-    adjusts how many bytes may be in flight to it (its window).
+    """Measure the speed of the link to a follower, which has now received the log up to the index `received`. The
+    result adjusts how many bytes may be in flight to it (its window).
 
-    Only the first report of an append's arrival counts. That may be the reply to a heartbeat, which does not wait for the
-    follower's disk: a slow disk needs a large window, and must not look like a slow link.
+    Only the first report of an append's arrival counts. That may be the reply to a heartbeat, which does not wait for
+    the follower's disk: a slow disk needs a large window, and must not look like a slow link.
     """
     if progress.inflight_bytes <= MIN_BYTES_TO_MEASURE_LINK:
         return
@@ -404,9 +406,9 @@ def on_heartbeat_time(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
-    """Return whether the group is idle, so that heartbeats can be rare: nothing has happened for a while, every peer has
-    the whole log and has answered the last heartbeat, and no peer has a problem. While one peer is down, a group is not
-    idle."""
+    """Return whether the group is idle, so that heartbeats can be rare: nothing has happened for a while, every peer
+    has the whole log and has answered the last heartbeat, and no peer has a problem. While one peer is down, a group is
+    not idle."""
     if now - max(leader.busy_at, leader.since) < state.config.idle_after_s:
         return False
     last = state.log.last.index
@@ -422,7 +424,8 @@ def _is_idle(state: CoreState, leader: Leader, now: float) -> bool:
 def end_idle(state: CoreState, leader: Leader) -> None:
     """Record that the group is busy, and return to the usual interval of heartbeats if it was idle.
 
-    Peers that have answered one of the last two heartbeats count as heard just now, because nobody has asked them since.
+    Peers that have answered one of the last two heartbeats count as heard just now, because nobody has asked them
+    since.
     """
     now = leader.busy_at = state.now
     if now < leader.idle_until:
@@ -441,7 +444,8 @@ def broadcast_heartbeat(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Progress]], context: int) -> None:
-    """Send the heartbeat of round `context` to each peer in `to`, with no commit index beyond what it has acknowledged."""
+    """Send the heartbeat of round `context` to each peer in `to`, with no commit index beyond what it has
+    acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
     no_lease = not state.uses_lease and state.committed_level >= features.FAST_FAILOVER
     for peer, progress in to:
@@ -451,7 +455,8 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
 
 
 def _is_needed_for_quorum(state: CoreState, peer: PeerId) -> bool:
-    """Return whether the group has no majority without `peer`, because it has at most two voters (see `Heartbeat.needed`).
+    """Return whether the group has no majority without `peer`, because it has at most two voters (see
+    `Heartbeat.needed`).
 
     `peer` counts as a voter even if it is a learner, because it may be promoted by the time it gets the heartbeat. The
     voters of the committed membership count too, because a later change may still be truncated.
@@ -463,8 +468,8 @@ def _is_needed_for_quorum(state: CoreState, peer: PeerId) -> bool:
 
 
 def next_heartbeat_round(leader: Leader, now: float) -> int:
-    """Begin a new round of heartbeats, remember that it is sent `now`, and return its number. Replies repeat this number
-    (the *context*), so the leader knows which round they confirm."""
+    """Begin a new round of heartbeats, remember that it is sent `now`, and return its number. Replies repeat this
+    number (the *context*), so the leader knows which round they confirm."""
     leader.context += 1
     leader.context_sent[leader.context] = now
     oldest = min([p.context for p in leader.progress.values()], default=leader.context)
@@ -475,16 +480,16 @@ def next_heartbeat_round(leader: Leader, now: float) -> int:
 
 
 ASK_ALL_ROUNDS_AFTER_SLOW_READ = 8
-"""A read usually asks only a bare majority to confirm the leader. After a read that had to ask all peers in the end, this
-many further rounds ask all peers at once. On a slow or lossy network most reads would have to."""
+"""A read usually asks only a bare majority to confirm the leader. After a read that had to ask all peers in the end,
+this many further rounds ask all peers at once. On a slow or lossy network most reads would have to."""
 
 
 def send_hedge_heartbeat(state: CoreState, leader: Leader, now: float) -> None:
-    """Send an extra heartbeat to all peers if a read or a write takes longer than the setting `read_hedge_s`, so that one
-    lost message or slow peer does not delay it further.
+    """Send an extra heartbeat to all peers if a read or a write takes longer than the setting `read_hedge_s`, so that
+    one lost message or slow peer does not delay it further.
 
-    A read is late if the few voters that were asked to confirm the leadership for it have not answered. A write is late if
-    its entry was sent but is not committed. The replies also show which messages with entries were lost.
+    A read is late if the few voters that were asked to confirm the leadership for it have not answered. A write is late
+    if its entry was sent but is not committed. The replies also show which messages with entries were lost.
     """
     read_late = now >= leader.read_due(state.config.read_hedge_s)
     append_late = now >= leader.ask_due and state.commit < state.log.last.index
@@ -531,8 +536,8 @@ def lease_until(state: CoreState, leader: Leader) -> float:
 def read(state: CoreState, leader: Leader, token: Any) -> None:
     """Queue a linearizable read for the next round of heartbeats.
 
-    `token` is any object, and comes back with the decision in `state.reads_done`. The read is refused if too many wait, or
-    if this peer has lost its state.
+    `token` is any object, and comes back with the decision in `state.reads_done`. The read is refused if too many wait,
+    or if this peer has lost its state.
     """
     if state.needs_snapshot or leader.waiting_reads() >= state.config.reads_max:
         state.mark("reads refused")
@@ -561,8 +566,8 @@ def begin_read_round(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def _choose_read_quorum(state: CoreState, leader: Leader, now: float) -> list[tuple[PeerId, Progress]] | None:
-    """Choose the most recently heard voters that make a bare majority with this peer, to confirm a read. Return None if too
-    few were heard lately."""
+    """Choose the most recently heard voters that make a bare majority with this peer, to confirm a read. Return None if
+    too few were heard lately."""
     since = now - 2 * state.config.heartbeat_s
     membership = state.membership
     wanted = membership.quorum - membership.is_voter(state.me)
@@ -572,8 +577,8 @@ def _choose_read_quorum(state: CoreState, leader: Leader, now: float) -> list[tu
 
 
 def confirm_reads(state: CoreState, leader: Leader) -> None:
-    """Mark the rounds of heartbeats that a majority has answered as confirmed, and answer the reads that have waited for
-    them."""
+    """Mark the rounds of heartbeats that a majority has answered as confirmed, and answer the reads that have waited
+    for them."""
     if not leader.rounds:
         return
     seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts]
@@ -614,12 +619,12 @@ def _maybe_transfer(state: CoreState, leader: Leader) -> None:
 
 
 def best_successor(state: CoreState, leader: Leader, within_s: float) -> PeerId | None:
-    """Choose the voter to which a leader with a slow disk should hand over: the one with the longest durable log. Return
-    None if no voter qualifies.
+    """Choose the voter to which a leader with a slow disk should hand over: the one with the longest durable log.
+    Return None if no voter qualifies.
 
-    The voter must have more durable entries than this peer, and must have saved its last append within `within_s` seconds.
-    A voter that is short of space is skipped if this peer has space, because it would hand back. One that has lost its
-    state is skipped, because it refuses to lead.
+    The voter must have more durable entries than this peer, and must have saved its last append within `within_s`
+    seconds. A voter that is short of space is skipped if this peer has space, because it would hand back. One that has
+    lost its state is skipped, because it refuses to lead.
     """
     able = [(peer, p) for peer, p in _other_voters(state, leader) if not p.needs_snapshot and p.took_s <= within_s]
     others = [(-p.match, peer) for peer, p in able if not p.no_space or state.no_space]
@@ -628,7 +633,8 @@ def best_successor(state: CoreState, leader: Leader, within_s: float) -> PeerId 
 
 
 HANDOVER_RETRY_ELECTION_TIMEOUTS = 5
-"""After a failed handover, a leader that is short of space waits this many times `election_max_s` before it tries again."""
+"""After a failed handover, a leader that is short of space waits this many times `election_max_s` before it tries
+again."""
 
 
 def hand_over_if_short_of_space(state: CoreState, leader: Leader, now: float) -> None:
@@ -656,8 +662,8 @@ def hand_over_if_short_of_space(state: CoreState, leader: Leader, now: float) ->
 def hand_over_if_state_lost(state: CoreState, leader: Leader, now: float) -> None:
     """If this leader has lost its state, hand over to a voter that has one, as soon as there is such a voter.
 
-    Such a peer leads only if nobody else could win, because it alone had the end of the log. Until it has handed over, the
-    group serves no writes and no reads.
+    Such a peer leads only if nobody else could win, because it alone had the end of the log. Until it has handed over,
+    the group serves no writes and no reads.
     """
     if not state.needs_snapshot or leader.transfer_to is not None:
         return
@@ -675,8 +681,8 @@ def short_of_space(state: CoreState, leader: Leader) -> bool:
 
 
 def _quorum_lacks_space(state: CoreState, leader: Leader) -> bool:
-    """Return whether every majority must include a voter that is short of disk space: there is such a voter, and the voters
-    that have room and take entries are too few."""
+    """Return whether every majority must include a voter that is short of disk space: there is such a voter, and the
+    voters that have room and take entries are too few."""
     if not state.no_space and not any(
         p.no_space and peer in state.membership.voting for peer, p in leader.progress.items()
     ):
@@ -691,8 +697,8 @@ def _quorum_lacks_space(state: CoreState, leader: Leader) -> bool:
 def follower_may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
     """Return whether the follower `peer` may delete its state, to make room for a snapshot at the index `at`.
 
-    Not counting `peer`, a majority must have their data and all entries up to `at`, and must have been heard lately. A new
-    leader says no for a while, because at first it counts all peers as heard.
+    Not counting `peer`, a majority must have their data and all entries up to `at`, and must have been heard lately. A
+    new leader says no for a while, because at first it counts all peers as heard.
     """
     if now - leader.since <= state.config.election_max_s:
         return False

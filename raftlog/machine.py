@@ -51,9 +51,9 @@ class Operation(_NumbersAndCommand):
     """
 
     token: bytes | None = None
-    """Who has sent it, as the leader saw it: the id of a token (8 bytes), ``b"admin"`` for the operator's token, ``b"peer"``
-    for the cluster's secret, ``b"self"`` for the leader itself, or ``b""`` in a cluster without tokens. None if that is not
-    known, as in all entries below level 3."""
+    """Who has sent it, as the leader saw it: the id of a token (8 bytes),
+    ``b"admin"`` for the operator's token, ``b"peer"`` for the cluster's secret, ``b"self"`` for the leader itself, or ``b""``
+    in a cluster without tokens. None if that is not known, as in all entries below level 3."""
 
 
 def plain(command: bytes) -> Operation:
@@ -144,8 +144,8 @@ class StateMachine(Protocol):
     """Whether `scope` and `apply` read nothing that `settle` writes, and no sessions."""
 
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
-        """Return where the session of this command is, for example the bytes of a shard's number. None if the command needs
-        no session."""
+        """Return where the session of this command is, for example the bytes of a shard's number. None if the command
+        needs no session."""
         return None
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
@@ -170,8 +170,8 @@ class StateMachine(Protocol):
         return True
 
     def weight(self, command: bytes) -> int:
-        """Return for how many operations the command counts when they are put into entries. A peer does nothing else while
-        it applies an entry, so give more weight to commands that can take long."""
+        """Return for how many operations the command counts when they are put into entries. A peer does nothing else
+        while it applies an entry, so give more weight to commands that can take long."""
         return 1
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
@@ -179,14 +179,14 @@ class StateMachine(Protocol):
         return False
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
-        """Return the earliest command that the machine needs at a certain time; None if it waits for nothing. The leader
-        proposes the command when this time has come, without a session. Called after each entry, so it must be fast. It may
-        not read what `settle` writes."""
+        """Return the earliest command that the machine needs at a certain time; None if it waits for nothing. The
+        leader proposes the command when this time has come, without a session. Called after each entry, so it must be
+        fast. It may not read what `settle` writes."""
         return None
 
     def state_hash(self, txn: ReadTxn) -> bytes:
-        """Return 16 bytes that are equal on all peers with the same state, sessions included. It must be fast, so update it
-        in `apply`."""
+        """Return 16 bytes that are equal on all peers with the same state, sessions included. It must be fast, so
+        update it in `apply`."""
         ...
 
 

@@ -34,7 +34,8 @@ from shardkv.store.failpoints import durable_step
 COMPACT_LOG_STEP = durable_step("compact", "old entries are removed from the log")
 
 BACKGROUND_STEP_INTERVAL_S = 0.05
-"""Two steps of the state machine's background work are this many seconds apart, because each step is a synced commit."""
+"""Two steps of the state machine's background work are this many seconds apart, because each step is a synced
+commit."""
 
 
 class _MaintenanceNode(Protocol):
@@ -65,10 +66,11 @@ class _RangeKeptForLaggingPeers(NamedTuple):
 
 
 class Maintenance:
-    """A node's slow work on the disk: it decides when to flush, and compacts the log, never beyond the last flushed entry.
+    """A node's slow work on the disk: it decides when to flush, and compacts the log, never beyond the last flushed
+    entry.
 
-    The attribute `before_compaction` is a hook, called as `before_compaction(index, go)` before each compaction. `index` is
-    that of the last flushed entry, and the hook must call `go()` to let the compaction start.
+    The attribute `before_compaction` is a hook, called as `before_compaction(index, go)` before each compaction.
+    `index` is that of the last flushed entry, and the hook must call `go()` to let the compaction start.
     """
 
     def __init__(self, node: _MaintenanceNode) -> None:
@@ -87,8 +89,8 @@ class Maintenance:
 
     def _find_first_stored(self) -> int:
         """Return the index of the first log entry on the disk. That may be an entry that is already compacted, which an
-        earlier run of this peer kept for peers that were behind. The size of such entries is not known after a restart, so
-        they will be deleted."""
+        earlier run of this peer kept for peers that were behind. The size of such entries is not known after a restart,
+        so they will be deleted."""
         with self._node.log.engine.read() as txn:
             try:
                 first_row = next(txn.scan("entries"), None)
@@ -174,11 +176,11 @@ class Maintenance:
         self.before_compaction(node.rsm.flushed.index, partial(self._write, index))
 
     def compact_to(self, index: int) -> bool:
-        """Take one step towards compacting the log up to and including the entry `index`, even if the log is below its size
-        limit. The steps are to store the state machine's data as of that entry, and then to delete the entries.
+        """Take one step towards compacting the log up to and including the entry `index`, even if the log is below its
+        size limit. The steps are to store the state machine's data as of that entry, and then to delete the entries.
 
-        Return True if the entries are gone from the disk. Otherwise the caller must call again later. No entries are kept
-        for peers that are behind.
+        Return True if the entries are gone from the disk. Otherwise the caller must call again later. No entries are
+        kept for peers that are behind.
         """
         node, state = self._node, self._node.core.state
         if self._first > index:
@@ -195,8 +197,8 @@ class Maintenance:
         return False
 
     def _drop_unneeded_entries(self) -> None:
-        """Delete compacted entries that were kept on disk for peers that were behind, if no peer needs them any more. Each
-        call deletes a bounded number."""
+        """Delete compacted entries that were kept on disk for peers that were behind, if no peer needs them any more.
+        Each call deletes a bounded number."""
         node, state = self._node, self._node.core.state
         base = state.log.base.index
         oldest = self._kept[0].last if self._kept else base
@@ -237,8 +239,8 @@ class Maintenance:
     def _journal_of_compaction(self, index: int) -> list[JournalRecord]:
         """Return the journal lines that a compaction up to `index` writes: the waiting ones, and then its own.
 
-        If the peer's term or vote is not durable yet, the unwritten lines might mention it too early. The result is then
-        empty, and all lines are written later, with the term and vote.
+        If the peer's term or vote is not durable yet, the unwritten lines might mention it too early. The result is
+        then empty, and all lines are written later, with the term and vote.
         """
         if self._node.core.state.durability.hard_durable:
             return self._node.journal_with(f"{COMPACTED_LINE_PREFIX}{index}")
@@ -246,9 +248,9 @@ class Maintenance:
         return []
 
     def _keep_from(self, index: int) -> int:
-        """Return the index of the first entry that stays on the disk, for peers that are behind, if the log is compacted up
-        to `index`. Entries after a snapshot that is being sent always stay, because the snapshot would be useless without
-        them."""
+        """Return the index of the first entry that stays on the disk, for peers that are behind, if the log is
+        compacted up to `index`. Entries after a snapshot that is being sent always stay, because the snapshot would be
+        useless without them."""
         node = self._node
         first, needed = index + 1, node.core.keep_from(node.clock())
         if needed > index:
@@ -263,8 +265,8 @@ class Maintenance:
         return first
 
     def _max_kept_bytes(self) -> int:
-        """Return how many bytes of compacted entries may stay on the disk for peers that are behind. They never take more
-        space than is left free."""
+        """Return how many bytes of compacted entries may stay on the disk for peers that are behind. They never take
+        more space than is left free."""
         node, limits = self._node, self._node.limits
         if node.no_space or not limits.behind_bytes:
             return 0
@@ -273,8 +275,8 @@ class Maintenance:
         return min(limits.behind_bytes, worth, (kept + node.log.engine.info().writable_bytes) // 2)
 
     def damaged(self, index: int) -> None:
-        """Handle a compacted entry that was kept on disk but cannot be read: delete the entry `index` and all before it. A
-        peer that needs them gets a snapshot."""
+        """Handle a compacted entry that was kept on disk but cannot be read: delete the entry `index` and all before
+        it. A peer that needs them gets a snapshot."""
         core, base = self._node.core, self._node.core.state.log.base.index
         while self._kept and self._kept[0].first <= index:
             self._kept.popleft()

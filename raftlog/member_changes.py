@@ -1,8 +1,8 @@
 """Add and remove a member at a running leader, and wait until that is committed. `shardkv.raftlog.member_rules` has the
 rules.
 
-**The rule of this module**: each call may be cancelled, and repeated at any peer. After a refusal with `later`, the change
-may still be committed.
+**The rule of this module**: each call may be cancelled, and repeated at any peer. After a refusal with `later`, the
+change may still be committed.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ NOT_LEADER_REFUSAL = ReplacementRefused("this peer does not lead, or its group h
 
 
 async def add_member(node: Node, new: Member, asked: Addition | None = None) -> LogId | ReplacementRefused:
-    """Make a peer the group's learner. Returns the position up to which its new disk must recover. The leader makes it a
-    voter when it has caught up."""
+    """Make a peer the group's learner. Returns the position up to which its new disk must recover. The leader makes it
+    a voter when it has caught up."""
     state, leader = node.core.state, await _wait_for_ready_leader(node)
     if leader is None:
         return NOT_LEADER_REFUSAL

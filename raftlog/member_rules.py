@@ -5,11 +5,11 @@ its own term are committed. So a majority of one membership and a majority of th
 
 * **A new peer is a learner first.** Its disk is made after that entry is committed, and recovers up to it. The leader
   makes it a voter when it has caught up.
-* **One member, one disk** (from `features.STORED_ADMIN_REQUESTS` on). Each disk of a learner is admitted by an entry that
-  raises its incarnation, which shuts out the earlier disks. The request names the incarnation that it replaces, so a
-  late copy of an old request changes nothing. It also names the disk, so a repeat gets the same answer at any leader.
-  An earlier disk is first marked `ABANDONED_DISK_ID`, which bars its promotion. Otherwise the next leader could promote it,
-  while a peer that holds the uncommitted admission rejects it, and a running majority could be unable to elect a
+* **One member, one disk** (from `features.STORED_ADMIN_REQUESTS` on). Each disk of a learner is admitted by an entry
+  that raises its incarnation, which shuts out the earlier disks. The request names the incarnation that it replaces, so
+  a late copy of an old request changes nothing. It also names the disk, so a repeat gets the same answer at any leader.
+  An earlier disk is first marked `ABANDONED_DISK_ID`, which bars its promotion. Otherwise the next leader could promote
+  it, while a peer that holds the uncommitted admission rejects it, and a running majority could be unable to elect a
   leader.
 * **A number is used once.** `Membership.next_id` only grows. So a peer can tell a member that it has not heard of yet
   from one that was removed.
@@ -102,8 +102,8 @@ def add_learner(
         if not asked.disk:  # it admits no disk, so a learner that runs is no obstacle
             return _propose_membership(state, leader, outcome, time_ms, now)
         after = outcome
-    # The caller will make a new disk, so no earlier one may still run. A new `Progress` counts as heard, so only `match`
-    # shows that there is such a disk.
+    # The caller will make a new disk, so no earlier one may still run. A new `Progress` counts as heard, so only
+    # `match` shows that there is such a disk.
     progress = leader.progress.get(new.id)
     if progress is not None and progress.match and now - progress.heard < state.config.election_max_s:
         return ReplacementRefused(f"peer {new.id} is running already")

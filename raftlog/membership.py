@@ -158,13 +158,13 @@ def read_disk_ids(txn: ReadTxn, mode: VotingMode) -> DiskIds:
 def disk_ids_after_answers(
     me: PeerId, mine: DiskIds, members: Sequence[PeerId], answers: Mapping[PeerId, DiskIds]
 ) -> DiskIds:
-    """Return what a forming peer knows after a round of `answers`: the same as before, the list of all members, or that it
-    is formed. Raises `DiskWasLost`."""
+    """Return what a forming peer knows after a round of `answers`: the same as before, the list of all members, or that
+    it is formed. Raises `DiskWasLost`."""
     has_list = len(mine.ids) == len(members)
     lists = {peer: theirs for peer, theirs in answers.items() if len(theirs.ids) == len(members)}
     for peer, theirs in answers.items():
-        # A list never changes, so one without this disk has an earlier one. And nobody is formed before every member has
-        # a list, so a peer without one must have lost it.
+        # A list never changes, so one without this disk has an earlier one. And nobody is formed before every member
+        # has a list, so a peer without one must have lost it.
         if (peer in lists and theirs.ids.get(me) != mine.ids[me]) or (theirs.formed and not has_list):
             raise DiskWasLost(f"peer {peer} knows another disk for this peer")
     if not has_list:  # step 1
@@ -181,8 +181,8 @@ def disk_ids_after_answers(
 
 
 def refuse_if_called_by_unknown_member(state: CoreState, disk_ids: DiskIds, caller: PeerId) -> None:
-    """Raise `DiskWasLost` if this peer has formed its group alone, and is called by a member that it has never added. No
-    member is added without the only voter, so that was an earlier disk."""
+    """Raise `DiskWasLost` if this peer has formed its group alone, and is called by a member that it has never added.
+    No member is added without the only voter, so that was an earlier disk."""
     members = state.membership
     if (
         tuple(disk_ids.ids) == members.voting == (state.me,)

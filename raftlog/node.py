@@ -1,18 +1,19 @@
 """The node, which runs one peer: the only place where clock, disk and network meet the Raft core.
 
 Input is queued and processed in *turns*. A turn is synchronous: it gives the core the messages that have come, proposes
-what clients have submitted as few entries, starts a heartbeat round for new reads, and lets time pass. Then it carries out
-the core's effects until there are none.
+what clients have submitted as few entries, starts a heartbeat round for new reads, and lets time pass. Then it carries
+out the core's effects until there are none.
 
-`Node` runs the turns, and a `TimedEvent` wakes it. It holds an object for each side job: `shardkv.raftlog.reads` answers
-the reads, `shardkv.raftlog.node_time` keeps the group's time, `shardkv.raftlog.node_snapshots` handles snapshots,
-`shardkv.raftlog.rsm` applies entries, and `shardkv.raftlog.maintenance` compacts the log.
+`Node` runs the turns, and a `TimedEvent` wakes it. It holds an object for each side job: `shardkv.raftlog.reads`
+answers the reads, `shardkv.raftlog.node_time` keeps the group's time, `shardkv.raftlog.node_snapshots` handles
+snapshots, `shardkv.raftlog.rsm` applies entries, and `shardkv.raftlog.maintenance` compacts the log.
 
-**The rule of this module**: a turn never waits, except for a commit that a fast disk does at once (`_carry_out_all`). Time
-passes only when all waiting messages are processed. Otherwise a pause of this process would look like a silent leader.
+**The rule of this module**: a turn never waits, except for a commit that a fast disk does at once (`_carry_out_all`).
+Time passes only when all waiting messages are processed. Otherwise a pause of this process would look like a silent
+leader.
 
-A leader applies and replies before it commits new entries, because clients wait for that. A follower commits first, because
-the leader waits for its acknowledgement. While small entries follow each other, it applies several at once
+A leader applies and replies before it commits new entries, because clients wait for that. A follower commits first,
+because the leader waits for its acknowledgement. While small entries follow each other, it applies several at once
 (`FOLLOWER_APPLY_BATCH_BYTES`).
 """
 
@@ -106,8 +107,8 @@ class NodeStatus:
     stable: int
     base: LogId
     log_from: int
-    """The oldest index that this peer can still send. It may be below `base`, because compacted entries stay on disk while
-    another peer needs them."""
+    """The oldest index that this peer can still send. It may be below `base`, because compacted entries stay on disk
+    while another peer needs them."""
     snapshots: int
     """How many snapshots the peer has installed since its start."""
     membership: Membership
@@ -117,8 +118,8 @@ class NodeStatus:
 
 
 MIN_BACKLOG_TO_DEDUPLICATE_RETRIES = 16
-"""While at least this many proposed entries wait to be applied, a leader checks whether a new operation is a client's retry
-of a waiting one. A group that keeps up saves that work."""
+"""While at least this many proposed entries wait to be applied, a leader checks whether a new operation is a client's
+retry of a waiting one. A group that keeps up saves that work."""
 
 SLOW_STATE_HANDOVER_PAUSE_S = 60.0
 """A leader that has handed over because writing its state/ is slow does not do so again for this many seconds."""
@@ -142,7 +143,8 @@ class StorageStalled(StoreError):
 
 
 def _check_levels(message: Message) -> None:
-    """Raise `UnknownLevel` if the message brings an entry or a snapshot of an unknown level, which must not be stored."""
+    """Raise `UnknownLevel` if the message brings an entry or a snapshot of an unknown level, which must not be
+    stored."""
     if type(message) is AppendEntries:
         for entry in message.entries:
             check_level(entry)
@@ -154,7 +156,8 @@ class Node:
     """One running peer. It gives the core its input, and carries out the effects on log, state machine and network.
 
     `clock` is any monotonic clock in seconds that also counts suspended time. `wall_ms` is the wall time, which may be
-    wrong. `fatal(exception)` is called once if the peer must exit. It is allowed to end the process instead of returning.
+    wrong. `fatal(exception)` is called once if the peer must exit. It is allowed to end the process instead of
+    returning.
     """
 
     _gather_bytes = FOLLOWER_APPLY_BATCH_BYTES
@@ -168,8 +171,8 @@ class Node:
     _last_slow_handover = (0, float("-inf"), 0)
     """The term, the time and the chosen peer of the last attempt to hand over because of a slow state/."""
     on_fork: Callable[[str], Any] | None = None
-    """Called with a description when this peer first sees that its group contradicts its own history, so that writes may be
-    lost (`CoreState.forked`)."""
+    """Called with a description when this peer first sees that its group contradicts its own history, so that writes
+    may be lost (`CoreState.forked`)."""
 
     def __init__(
         self,
@@ -234,7 +237,8 @@ class Node:
 
     @property
     def lease_reads(self) -> bool:
-        """Whether this peer answers reads by its lease when it leads. It cannot change, because followers rely on it."""
+        """Whether this peer answers reads by its lease when it leads. It cannot change, because followers rely on
+        it."""
         return self.core.state.uses_lease
 
     def observe(self, observer: Observer) -> None:
@@ -271,8 +275,8 @@ class Node:
         self.core.on_partial_message(peer, self.clock())
 
     async def role_change(self) -> None:
-        """Wait until this peer's role, its term or its leader changes. To miss no change, read them first, with no `await`
-        before this call."""
+        """Wait until this peer's role, its term or its leader changes. To miss no change, read them first, with no
+        `await` before this call."""
         await self._role_changed.wait()
 
     def _notify_role_change(self) -> None:
@@ -299,8 +303,8 @@ class Node:
         self.wake()
 
     def _apply_keeps_up(self) -> bool:
-        """Return whether this peer applies entries fast enough to accept new ones. Entries that it delays on purpose, to
-        apply several at once, do not count against it, even if a pause of this process has made them old."""
+        """Return whether this peer applies entries fast enough to accept new ones. Entries that it delays on purpose,
+        to apply several at once, do not count against it, even if a pause of this process has made them old."""
         return self._gather_until is not None or not self._backlog.is_long()
 
     @property
@@ -316,7 +320,8 @@ class Node:
         self._ring()
 
     def replace_member(self, peer: PeerId, incarnation: int) -> LogId | ReplacementRefused:
-        """Propose that the voter `peer` continues with a new `incarnation`. Return the entry's position, or the refusal.
+        """Propose that the voter `peer` continues with a new `incarnation`. Return the entry's position, or the
+        refusal.
 
         Use `shardkv.raftlog.membership.admit_replacement`, which also waits for the commit.
         """
@@ -357,9 +362,9 @@ class Node:
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
         """Queue an operation, to be proposed in the next turn. Never blocks.
 
-        `done` is called exactly once with the outcome, perhaps before `submit` returns: for example if this peer does not
-        lead, or its queue is full. Equal operations that belong to a client's session (`operation.client`), or that the
-        caller marks as `idempotent`, may share one log entry, and then have the same outcome.
+        `done` is called exactly once with the outcome, perhaps before `submit` returns: for example if this peer does
+        not lead, or its queue is full. Equal operations that belong to a client's session (`operation.client`), or that
+        the caller marks as `idempotent`, may share one log entry, and then have the same outcome.
         """
         if not self.is_leader():
             done(NotLeader(self.leader()))
@@ -383,8 +388,8 @@ class Node:
         self._submitted_bytes += submitted_size(operation)
 
     def start(self, operation: Operation) -> LogId | None:
-        """Propose an operation at once, without waiting for its outcome. Return its position in the log, or None if it was
-        refused, for example because this peer does not lead."""
+        """Propose an operation at once, without waiting for its outcome. Return its position in the log, or None if it
+        was refused, for example because this peer does not lead."""
         proposal = Proposal(self._entry_data([operation]), self.time_ms())
         (outcome,) = self.core.propose_many([proposal], self.clock())
         self._ring()
@@ -399,12 +404,12 @@ class Node:
         anywhere: bool = False,
         caller: Caller | None = None,
     ) -> None:
-        """Call `read(view)` on the state as soon as a linearizable read is possible, and then `done` with its result. If
-        the read is not possible, call only `done`, with the reason.
+        """Call `read(view)` on the state as soon as a linearizable read is possible, and then `done` with its result.
+        If the read is not possible, call only `done`, with the reason.
 
-        With `early`, `read` may run before a majority has confirmed this leader, and its result is kept until then. With
-        `anywhere`, any peer reads its own state, which may be old. `caller` stands for the client that waits for the
-        result; if that client no longer waits, nothing is called.
+        With `early`, `read` may run before a majority has confirmed this leader, and its result is kept until then.
+        With `anywhere`, any peer reads its own state, which may be old. `caller` stands for the client that waits for
+        the result; if that client no longer waits, nothing is called.
         """
         if anywhere:
             self._reads.add_ready(read, done, caller)
@@ -481,9 +486,9 @@ class Node:
     def at_once(self, sink: Callable[[Sequence[T]], None], *, alone: bool = False) -> Callable[[Sequence[T]], None]:
         """Wrap `sink`, which gives the node a batch of input, so that each call also runs a turn in the calling task.
 
-        That saves waking the node's own task, which would take as long as the turn. If the turn raises, the node's own task
-        raises the exception. With `alone`, the turn runs at once only if no other request waits; otherwise the batch is
-        processed later, and shares a save with the other requests.
+        That saves waking the node's own task, which would take as long as the turn. If the turn raises, the node's own
+        task raises the exception. With `alone`, the turn runs at once only if no other request waits; otherwise the
+        batch is processed later, and shares a save with the other requests.
 
         No timer fires in such a turn. After a pause of this process, the leader's messages may still wait in another
         socket, and an election timeout would then be wrong.
@@ -545,11 +550,12 @@ class Node:
         return due if self.maintenance.due is None else min(due, self.maintenance.due)
 
     def _turn(self, *, timed: bool = True) -> None:
-        """Give the core its input, and carry out its effects. A turn that another task runs (`at_once`) is not `timed`."""
+        """Give the core its input, and carry out its effects. A turn that another task runs (`at_once`) is not
+        `timed`."""
         self._in_turn = True
         self._has_saved = False
-        # Renew the time allowed for applying entries. Turns that others begin may follow each other closely, so they share
-        # one allowance while entries wait.
+        # Renew the time allowed for applying entries. Turns that others begin may follow each other closely, so they
+        # share one allowance while entries wait.
         if timed or not self._backlog.entries:
             self._backlog.begin_turn()
         core = self.core
@@ -599,8 +605,8 @@ class Node:
         self._in_turn = False
 
     def is_blocked(self) -> bool:
-        """Return whether this peer can take no writes because state/ is too slow: the unflushed effects have reached their
-        limit, and the running flush takes long. A wait for disk space does not count."""
+        """Return whether this peer can take no writes because state/ is too slow: the unflushed effects have reached
+        their limit, and the running flush takes long. A wait for disk space does not count."""
         # Twice the limit for a save is a choice: less causes needless hand-overs, and more makes writes wait longer.
         slow = self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
         return slow and not self.rsm.writer.waits_for_space
@@ -647,8 +653,8 @@ class Node:
 
     def _count_proposable(self, most: int) -> int:
         """Return how many of the first `most` operations in the queue of submitted ones may be proposed now, within the
-        limit on uncommitted bytes in the log. The others stay in the queue, because clients would only send them again if
-        they were refused."""
+        limit on uncommitted bytes in the log. The others stay in the queue, because clients would only send them again
+        if they were refused."""
         if not self.is_leader():
             return most  # they are refused
         # Applying or flushing is behind, and more entries would only pile up in memory.
@@ -664,8 +670,8 @@ class Node:
         return most
 
     def _refuse_growing(self) -> None:
-        """While disk space is short, refuse the queued operations that would make the state larger, including those that
-        have already waited. If no space is left at all, refuse every operation."""
+        """While disk space is short, refuse the queued operations that would make the state larger, including those
+        that have already waited. If no space is left at all, refuse every operation."""
         # A former leader must answer `NotLeader` instead, because its successor may have space.
         if not self.is_leader() or not ((gone := self.is_out_of_space()) or self.core.short_of_space()):
             return
@@ -680,9 +686,9 @@ class Node:
     def is_out_of_space(self) -> bool:
         """Return whether this leader can take no operation at all for lack of disk space, not even a delete.
 
-        That is so if it has used up the space that it set aside for working on a full disk, or if an entry has long waited
-        for a majority that is short of space. The waiting time is the only sign, because followers report only that they
-        are short, not whether they can still save.
+        That is so if it has used up the space that it set aside for working on a full disk, or if an entry has long
+        waited for a majority that is short of space. The waiting time is the only sign, because followers report only
+        that they are short, not whether they can still save.
         """
         if self.log.missing_bytes() or self.rsm.writer.missing_bytes():
             return True
@@ -827,8 +833,8 @@ class Node:
         self.wake()
 
     def _read_entries(self) -> None:
-        """Read old entries from the disk for one peer that is behind, and give them to the core. Only one, because turns
-        must be short."""
+        """Read old entries from the disk for one peer that is behind, and give them to the core. Only one, because
+        turns must be short."""
         wanted = self._entries_wanted.popleft()
         limits = self.limits
         try:
@@ -844,12 +850,12 @@ class Node:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def compact_to(self, index: int, prepare: bool) -> tuple[bool, int]:
-        """Take one step towards a snapshot that includes the entry `index`, with the log compacted up to it. Return whether
-        that is done, and the index of the log's last entry. Call this again until it is done.
+        """Take one step towards a snapshot that includes the entry `index`, with the log compacted up to it. Return
+        whether that is done, and the index of the log's last entry. Call this again until it is done.
 
-        If a leader's log ends before `index`, each call appends an empty entry. So a caller can choose an `index` beyond
-        the log of every peer that is down. With `prepare` nothing is compacted, and the first result says whether the entry
-        `index` is applied.
+        If a leader's log ends before `index`, each call appends an empty entry. So a caller can choose an `index`
+        beyond the log of every peer that is down. With `prepare` nothing is compacted, and the first result says
+        whether the entry `index` is applied.
         """
         log = self.core.state.log
         if self._stopping or self.failure is not None:
@@ -861,7 +867,8 @@ class Node:
         return done, log.last.index
 
     def journal_with(self, name: str) -> list[JournalRecord]:
-        """Take the journal's waiting lines, and a new one `name`. The caller must write them. A stopping node has none."""
+        """Take the journal's waiting lines, and a new one `name`. The caller must write them. A stopping node has
+        none."""
         if self._stopping:  # the next start knows a clean stop by the last line
             return []
         self.note(name)
@@ -869,12 +876,13 @@ class Node:
 
     @property
     def snapshot_pin(self) -> int | None:
-        """The index after which the log must be kept for the peers that are getting a snapshot. None if there are none."""
+        """The index after which the log must be kept for the peers that are getting a snapshot. None if there are
+        none."""
         return self.snapshots.pin
 
     def snapshot_ended(self, peer: PeerId, *, installed: bool) -> None:
-        """Clean up after sending a snapshot to `peer`: compact the entries that were kept for the transfer. If the peer has
-        not `installed` the snapshot, the core will try again."""
+        """Clean up after sending a snapshot to `peer`: compact the entries that were kept for the transfer. If the peer
+        has not `installed` the snapshot, the core will try again."""
         if not installed:
             self.core.snapshot_ended(peer)
         if not self._stopping:
@@ -884,8 +892,8 @@ class Node:
     # --- the end -------------------------------------------------------------------------------------------------
 
     async def hand_over(self) -> bool:
-        """If this peer leads, make the voter with the longest log the leader, and wait a short time for that. Return True
-        if this peer does not lead afterwards."""
+        """If this peer leads, make the voter with the longest log the leader, and wait a short time for that. Return
+        True if this peer does not lead afterwards."""
         role = self.core.state.role
         if isinstance(role, Leader):
             self._end_idle()
@@ -900,7 +908,8 @@ class Node:
         return not self.is_leader()
 
     async def stop(self) -> None:
-        """Shut down cleanly: hand over, flush, write the journal, and answer every waiting request. Then `run` returns."""
+        """Shut down cleanly: hand over, flush, write the journal, and answer every waiting request. Then `run`
+        returns."""
         await self.hand_over()
         self._gather_bytes = 0
         self._ring()
@@ -921,8 +930,8 @@ class Node:
         self.close()
 
     def close(self) -> None:
-        """Answer every request that still waits, without using the disk. If an operation may or may not take effect, its
-        answer is `Unknown`."""
+        """Answer every request that still waits, without using the disk. If an operation may or may not take effect,
+        its answer is `Unknown`."""
         for _, done in self._submitted:
             done(NotTaken("the peer stops"))
         self._submitted.clear()

@@ -1,11 +1,11 @@
 """Collect the lines of a node's journal until its log is next written.
 
-Most lines come from the Raft core. This module adds those that no rule of Raft needs: when another peer was last known to
-run, which dates that peer's crash, and when this peer has caught up after its start.
+Most lines come from the Raft core. This module adds those that no rule of Raft needs: when another peer was last known
+to run, which dates that peer's crash, and when this peer has caught up after its start.
 
-**The rule of this module**: a line never causes a write, and the lines that still wait at a crash are lost. The exception
-is a peer without a leader. It has nothing else to save, so its disk would look like that of an idle peer. It writes its
-journal once after `RECORD_LEADERLESS_AFTER_S`, and once more when it has a leader again.
+**The rule of this module**: a line never causes a write, and the lines that still wait at a crash are lost. The
+exception is a peer without a leader. It has nothing else to save, so its disk would look like that of an idle peer. It
+writes its journal once after `RECORD_LEADERLESS_AFTER_S`, and once more when it has a leader again.
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ class NodeJournal:
 
     # --- other peers' signs of life ----------------------------------------------------------------------------------
 
-    # A sign of life has the time at which a heartbeat was sent. The time at which a message arrives proves nothing: it may
-    # have waited in a socket while this peer was paused.
+    # A sign of life has the time at which a heartbeat was sent. The time at which a message arrives proves nothing: it
+    # may have waited in a socket while this peer was paused.
 
     def unreachable(self, peer: PeerId, now: float) -> None:
         """Record that `peer` cannot be dialled, and when it was last known to run."""
@@ -135,7 +135,8 @@ class NodeJournal:
     # --- the end of a recovery ---------------------------------------------------------------------------------------
 
     def check_caught_up(self) -> None:
-        """Add the line `CAUGHT_UP` if it is due. Call this before each save, so that it is written with the last entries."""
+        """Add the line `CAUGHT_UP` if it is due. Call this before each save, so that it is written with the last
+        entries."""
         state, last = self._state, self._state.log.last
         if isinstance(state.role, Leader):
             self.is_catching_up = False

@@ -1,7 +1,7 @@
 """The link between a node and the snapshots that it sends and receives.
 
-`shardkv.raftlog.snapshot` does the transfer. This module chooses the sender for each transfer, and keeps the node's core,
-state machine and journal in step with each stage of an installation.
+`shardkv.raftlog.snapshot` does the transfer. This module chooses the sender for each transfer, and keeps the node's
+core, state machine and journal in step with each stage of an installation.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class _SnapshotNode(SendingNode, Protocol):
 
 
 class NodeSnapshots:
-    """A node's `SnapshotReceiver` and its two `SnapshotSender`s. The receiver calls back here to reply and to install."""
+    """A node's `SnapshotReceiver` and its two `SnapshotSender`s. The receiver calls back here to reply and to
+    install."""
 
     def __init__(self, node: _SnapshotNode) -> None:
         self._node = node
@@ -58,9 +59,9 @@ class NodeSnapshots:
 
         The core then asks again when it next hears from the peer.
 
-        One snapshot to a voter and one to a learner can be under way at the same time, because a majority may need a voter,
-        which must not wait for a learner. Cancelling the learner's snapshot instead would not do: a voter that asks again
-        and again would keep out the learner that is to replace it.
+        One snapshot to a voter and one to a learner can be under way at the same time, because a majority may need a
+        voter, which must not wait for a learner. Cancelling the learner's snapshot instead would not do: a voter that
+        asks again and again would keep out the learner that is to replace it.
         """
         core = self._node.core
         state = core.state
@@ -74,13 +75,15 @@ class NodeSnapshots:
 
     @property
     def pin(self) -> int | None:
-        """The index after which the log must be kept for the peers that are getting a snapshot. None if there are none."""
+        """The index after which the log must be kept for the peers that are getting a snapshot. None if there are
+        none."""
         return min((sender.pin for sender in self._senders if sender.pin is not None), default=None)
 
     # --- what the receiver calls -------------------------------------------------------------------------------------
 
     def has(self, at: LogId) -> bool:
-        """Return whether this peer needs no snapshot of `at`: it has its state, and knows that index to be committed."""
+        """Return whether this peer needs no snapshot of `at`: it has its state, and knows that index to be
+        committed."""
         state = self._node.core.state
         return at.index <= state.commit and not state.needs_snapshot
 
@@ -105,8 +108,8 @@ class NodeSnapshots:
         self._node.rsm.make_room(size_bytes)
 
     def drop_state(self) -> bool:
-        """Give up the state to make room for a snapshot, if that is possible now: all committed entries must be applied.
-        After True, the caller must empty state/ and then call `state_dropped`."""
+        """Give up the state to make room for a snapshot, if that is possible now: all committed entries must be
+        applied. After True, the caller must empty state/ and then call `state_dropped`."""
         return not self._node._backlog.entries and self._node.core.drop_state()
 
     def state_dropped(self) -> None:
@@ -122,13 +125,15 @@ class NodeSnapshots:
             self._node.rsm.overlay.refresh()
 
     def begin_install(self, at: LogId) -> bool:
-        """Ask whether the received snapshot of position `at` can be installed now. It cannot during a compaction, or while
-        entries wait to be applied. If the result is true, the caller must install it and then call `finish_install`."""
+        """Ask whether the received snapshot of position `at` can be installed now. It cannot during a compaction, or
+        while entries wait to be applied. If the result is true, the caller must install it and then call
+        `finish_install`."""
         node = self._node
         return not (node.maintenance.compacting or node._backlog.entries) and node.core.begin_install(at)
 
     def finish_install(self, at: LogId, membership: Membership) -> None:
-        """Make the Raft core and the state machine continue from the snapshot of position `at`, which is now durable."""
+        """Make the Raft core and the state machine continue from the snapshot of position `at`, which is now
+        durable."""
         node = self._node
         node.core.installed(at, membership)
         node.maintenance.forget()

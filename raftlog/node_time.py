@@ -22,10 +22,12 @@ from shardkv.store.engine import Writer
 from shardkv.store.failpoints import DurableStep
 
 ALARM_RETRY_MS = 100
-"""If the command of an alarm was proposed but not applied, the leader proposes it again after this many milliseconds."""
+"""If the command of an alarm was proposed but not applied, the leader proposes it again after this many
+milliseconds."""
 
 STORED_TIME_CHECK_S = 0.25
-"""The node checks whether the group's time must be stored when this many seconds have passed without a check or a save."""
+"""The node checks whether the group's time must be stored when this many seconds have passed without a check or a
+save."""
 
 
 class _TimeNode(Protocol):
@@ -83,8 +85,8 @@ class NodeTime:
     def store(self, threshold: StoreThreshold) -> None:
         """Store the group's time for a restart, in a transaction of its own. Do not wait for the write.
 
-        `threshold` says how old the stored time may be, and how far it may have drifted against the wall clock. Within those
-        limits nothing is written.
+        `threshold` says how old the stored time may be, and how far it may have drifted against the wall clock. Within
+        those limits nothing is written.
         """
         if (stored := self.group_clock.take_time_to_store(threshold)) is not None:
             job = partial(write_group_and_wall_time, stored=stored, boot=self._node.core.state.boot)
@@ -95,7 +97,8 @@ class NodeTime:
         self.next_check = now + STORED_TIME_CHECK_S
 
     def check_stored_time(self, now: float) -> None:
-        """Store the group's time if the stored one is outdated. The node calls this when `now` has reached `next_check`.
+        """Store the group's time if the stored one is outdated. The node calls this when `now` has reached
+        `next_check`.
 
         Saves store the time too. A separate transaction would delay them, so there is one only when they have paused.
         """
@@ -110,8 +113,8 @@ class NodeTime:
         state_is_usable = not (state.needs_snapshot or state.no_space) and state.installing is None
         alarm = rsm.machine.alarm(rsm.overlay) if state_is_usable else None
         hooks = hooks_of(rsm.machine)
-        # Only our own machines promise that the alarm's command does nothing before its time. It can then serve as an entry
-        # without effect.
+        # Only our own machines promise that the alarm's command does nothing before its time. It can then serve as an
+        # entry without effect.
         early_alarm_is_harmless = hooks is not None and hooks._alarm_checks_time
         if alarm is not None and early_alarm_is_harmless and node.is_leader() and self.group_clock.has_jumped():
             # Peers that are down would mistake this jump for time that has passed. A new entry makes their logs

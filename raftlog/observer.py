@@ -25,4 +25,5 @@ class Observer(Protocol):
         snapshot."""
 
     def committed(self, step: DurableStep) -> None:
-        """Note that a save, a flush, a compaction or a step of an installation is durable, and that the node knows it."""
+        """Note that a save, a flush, a compaction or a step of an installation is durable, and that the node knows
+        it."""

@@ -191,7 +191,8 @@ class NodeReads:
         if long and self.long:
             self._answer_long(view)
         if asked and not self._node.core.may_read_early():
-            asked.clear()  # the state may be behind; the core still has these reads, and they are made after their round
+            # The state may be behind; the core still has these reads, and they are made after their round.
+            asked.clear()
         for _ in range(min(len(asked), MAX_READS_PER_TURN)):
             read = asked.popleft()
             # A read whose round has ended meanwhile is no longer early. Early results take memory until theirs ends, so
@@ -244,7 +245,8 @@ class NodeReads:
         read.value = _NOT_READ_YET
 
     def _requeue(self, read: _PendingRead) -> None:
-        """Queue a postponed read whose caller can receive it now, or refuse it if this peer has deleted its state since."""
+        """Queue a postponed read whose caller can receive it now, or refuse it if this peer has deleted its state
+        since."""
         if self._node.core.state.needs_snapshot:
             read.done(NotLeader(self._node.leader()))
             return

@@ -179,7 +179,8 @@ def _finish_installation(log: Engine, applied: LogId) -> list[str]:
 
 
 def _read_intact_log(log: Engine, applied: LogId) -> InitialState:
-    """Call `read_initial_state`, and also raise for damaged records that it can do without, so that they are repaired."""
+    """Call `read_initial_state`, and also raise for damaged records that it can do without, so that they are
+    repaired."""
     with log.read() as txn:
         initial = read_initial_state(txn, applied)
         read_snapshot_install_intent(txn)
@@ -192,8 +193,8 @@ def _read_intact_log(log: Engine, applied: LogId) -> InitialState:
 def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
     """Read log/ and check it against `applied`, the position of state/. Change nothing.
 
-    Raises `StateLost` if state/ is older than the beginning of the log, and `CorruptLog` or `CorruptRecord` for anything
-    else that no crash can leave.
+    Raises `StateLost` if state/ is older than the beginning of the log, and `CorruptLog` or `CorruptRecord` for
+    anything else that no crash can leave.
     """
     hard = read_hard(txn)
     base, membership = read_base(txn)
@@ -500,8 +501,8 @@ def _choose_base(txn: ReadTxn, entries: _SurvivingEntries, applied: LogBase, rea
     base = _readable_base(txn)
     at = applied[0]
     if at == ZERO_LOG_ID:
-        # state/ is empty, and stands in for no entry. If the base is lost too, the log must begin at entry 1. If that is
-        # compacted, no entry follows this base, and the peer recovers all of them.
+        # state/ is empty, and stands in for no entry. If the base is lost too, the log must begin at entry 1. If that
+        # is compacted, no entry follows this base, and the peer recovers all of them.
         return base or (ZERO_LOG_ID, EMPTY_MEMBERSHIP)
 
     is_intent_damaged = False
@@ -556,7 +557,8 @@ def _last_contiguous_id(entries: _SurvivingEntries, base: LogId) -> LogId:
 
 
 def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardState:
-    """Return the hard state of a peer that has lost entries: it recovers up to the greatest position that it ever had."""
+    """Return the hard state of a peer that has lost entries: it recovers up to the greatest position that it ever
+    had."""
     if hard.mode is VotingMode.FORMING:
         return hard  # it has acknowledged nothing yet
 
@@ -574,12 +576,14 @@ def _recovering_hard_state(hard: HardState, entries: _SurvivingEntries) -> HardS
 def _refuse_if_only_voter(
     entries: _SurvivingEntries, base: LogBase, last: LogId, alone: bool, owner: tuple[int, int] | None
 ) -> None:
-    """Raise `CorruptLog` if this seems to be the only voter's disk, since nobody could send the entries after `last` again.
+    """Raise `CorruptLog` if this seems to be the only voter's disk, since nobody could send the entries after `last`
+    again.
 
     `owner` is the peer and the incarnation of this disk, if its stamp can be read.
 
-    A damaged log allows only a guess. A wrong one never endangers Raft: whatever members the rest names, the peer neither
-    votes nor leads until it has all lost positions again. Nor does it destroy readable entries, which are saved.
+    A damaged log allows only a guess. A wrong one never endangers Raft: whatever members the rest names, the peer
+    neither votes nor leads until it has all lost positions again. Nor does it destroy readable entries, which are
+    saved.
     """
     kept, latest = _kept_and_last_readable_membership(entries, base, last)
     has_entries_behind_damage = max(entries.good, default=0) > last.index

@@ -11,5 +11,5 @@ NO_MAJORITY_TEXT = "no majority"
 """A part of every refusal of a change for which too few peers are working."""
 
 NO_MAJORITY_WITHOUT_PEER_TEXT = f"{NO_MAJORITY_TEXT} without peer"
-"""A part of the refusal that says that the other peers are too few to replace a peer, so it is useless to ask again. The
-reply to PEER_REPLACE has only the text, so the words belong to the protocol and must not change."""
+"""A part of the refusal that says that the other peers are too few to replace a peer, so it is useless to ask again.
+The reply to PEER_REPLACE has only the text, so the words belong to the protocol and must not change."""

@@ -91,8 +91,8 @@ def enter_rolled_back_mode(state: CoreState) -> None:
 
 
 def _is_needed_for_quorum(state: CoreState) -> bool:
-    """Return whether the group has no majority without this peer. Its own membership is as old as its disk, so the leader's
-    word counts."""
+    """Return whether the group has no majority without this peer. Its own membership is as old as its disk, so the
+    leader's word counts."""
     role, members = state.role, state.membership
     if isinstance(role, Follower) and role.needed is not None:
         return role.needed

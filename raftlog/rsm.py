@@ -4,8 +4,8 @@
 in memory at first (`shardkv.store.overlay`). They are written to state/ later, many at a time. A client does not wait
 for that: a majority has the entry on disk.
 
-`shardkv.raftlog.backlog` queues the entries until they are applied, and `shardkv.raftlog.maintenance` decides when their
-effects are written (a *flush*), and compacts the log.
+`shardkv.raftlog.backlog` queues the entries until they are applied, and `shardkv.raftlog.maintenance` decides when
+their effects are written (a *flush*), and compacts the log.
 
 **The rule of this module**: effects and the position that they belong to (`applied`) are written in one transaction,
 and the log is compacted only up to a position that has been flushed. So after a crash the log still has every entry
@@ -75,8 +75,8 @@ MAX_REQUESTS_PER_OPERATION = 8
 """At most this many requests wait for the same operation. If another one comes, the oldest is told that the outcome is
 unknown."""
 MAX_WAITING_RETRY_BYTES = 8 << 20
-"""All repeated requests that wait may hold this many bytes together; each has its own copy of the command. Beyond that, a
-new repeat makes the oldest request for its operation end with an unknown outcome."""
+"""All repeated requests that wait may hold this many bytes together; each has its own copy of the command. Beyond that,
+a new repeat makes the oldest request for its operation end with an unknown outcome."""
 
 
 def _retry_key(operation: Operation) -> tuple[str, bytes]:
@@ -101,8 +101,8 @@ class InFlightOperations:
     def expect(
         self, operation: Operation, done: Callable[[OperationOutcome], Any]
     ) -> Callable[[OperationOutcome], Any]:
-        """Register an operation that is about to be proposed, so that its retries can wait for it. Return the callback to
-        use in place of `done`, which passes the outcome to `done` and to all retries."""
+        """Register an operation that is about to be proposed, so that its retries can wait for it. Return the callback
+        to use in place of `done`, which passes the outcome to `done` and to all retries."""
         key = _retry_key(operation)
         self._waiting[key] = [done]
 
@@ -115,8 +115,8 @@ class InFlightOperations:
         return tell_all
 
     def join(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> bool:
-        """Return whether the same operation is already under way. If so, `done` will be called with its outcome, and the
-        caller must not propose it again."""
+        """Return whether the same operation is already under way. If so, `done` will be called with its outcome, and
+        the caller must not propose it again."""
         waiting = self._waiting.get(_retry_key(operation)) if self._waiting else None
         if waiting is None:
             return False
@@ -133,8 +133,8 @@ class Rsm:
     effects. All calls come from the event loop's thread."""
 
     def __init__(self, machine: StateMachine, writer: Writer, *, sessions_max: int = MAX_SESSIONS_PER_SCOPE) -> None:
-        """Open the state of `machine` in the database of `writer`. `sessions_max` limits the number of client sessions; it
-        must be the same on all peers for the whole life of the group, and only simulations change it."""
+        """Open the state of `machine` in the database of `writer`. `sessions_max` limits the number of client sessions;
+        it must be the same on all peers for the whole life of the group, and only simulations change it."""
         self.sessions_max = sessions_max
         self.machine = machine
         self.writer = writer
@@ -149,11 +149,12 @@ class Rsm:
         self.on_applied: Callable[[], None] | None = None
         """Called after each entry is applied. A test's audit of a restart uses it to wait for the end of the replay."""
         self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
-        """A hook that keeps a record of each flush, called inside its transaction on the writer's thread. It gets the state
-        before the flush, the entries applied since, their effects, and the function that writes these, which it must
-        call."""
+        """A hook that keeps a record of each flush, called inside its transaction on the writer's thread. It gets the
+        state before the flush, the entries applied since, their effects, and the function that writes these, which it
+        must call."""
         self.make_room: Callable[[int], None] = lambda size_bytes: None
-        """Called with the size of an offered snapshot. It deletes the records of flushes if the disk cannot hold both."""
+        """Called with the size of an offered snapshot. It deletes the records of flushes if the disk cannot hold
+        both."""
         self._open()
 
     def _open(self) -> None:
@@ -186,8 +187,8 @@ class Rsm:
     def add_waiter(
         self, at: LogId, operations: Sequence[Operation], done: Sequence[Callable[[OperationOutcome], Any]]
     ) -> None:
-        """Remember the operations of the entry that was proposed at position `at`, and the callback of each, so that they
-        get their outcome when an entry is applied there."""
+        """Remember the operations of the entry that was proposed at position `at`, and the callback of each, so that
+        they get their outcome when an entry is applied there."""
         self.waiters[at.index] = Waiter(at.term, operations, done)
 
     def apply(self, entries: Sequence[Entry], membership_at: Callable[[int], Membership]) -> None:

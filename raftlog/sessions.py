@@ -409,8 +409,8 @@ def apply_operation(
 
 
 def judge_operation(found: Counters, session: Session | None, op: Operation) -> StoredReply | SessionRefusal | None:
-    """Decide what to do with `op`: repeat a reply, refuse it, or apply it (None). A pure function of the scope's counters
-    and the client's session."""
+    """Decide what to do with `op`: repeat a reply, refuse it, or apply it (None). A pure function of the scope's
+    counters and the client's session."""
     acked_below = op.acked_below
     horizon = found.horizon
     if session is not None:
@@ -430,8 +430,8 @@ def judge_operation(found: Counters, session: Session | None, op: Operation) -> 
 
 
 def preview_operation_outcome(txn: ReadTxn, scope: bytes, op: Operation) -> StoredReply | SessionRefusal | None:
-    """Return what would happen to `op` in `scope` now: a `StoredReply` with the old reply, a refusal, or None if it would be
-    applied (see `judge_operation`). Changes nothing."""
+    """Return what would happen to `op` in `scope` now: a `StoredReply` with the old reply, a refusal, or None if it
+    would be applied (see `judge_operation`). Changes nothing."""
     key = scope + u64(op.client)
     payload = txn.get(SESSIONS_TABLE, key)
     found = judge_operation(counters(txn, scope), None if payload is None else _decode_stored_session(key, payload), op)
@@ -509,8 +509,8 @@ def _decode_stored_session(key: bytes, payload: bytes) -> Session:
 
 
 def export_sessions(txn: ReadTxn, scope: bytes, after: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the rows of the sessions after `after`, in order: (client as 8 bytes, payload), and the long replies of each
-    client: (client and number as 16 bytes, reply). The scope must not change meanwhile."""
+    """Yield the rows of the sessions after `after`, in order: (client as 8 bytes, payload), and the long replies of
+    each client: (client and number as 16 bytes, reply). The scope must not change meanwhile."""
     start = scope + (after + b"\0" if after is not None else b"\0" * 8)
     for key, payload in txn.scan(SESSIONS_TABLE, start, prefix_stop(scope)):
         yield key[len(scope) :], payload

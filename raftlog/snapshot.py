@@ -19,9 +19,9 @@ work deletes rows in between. So a snapshot's name contains the number of the co
 again. The sender gives up if the space for that becomes short (`snapshot_reserve_bytes`), or if the receiver is silent.
 
 **Space.** The first chunk says how large the state is. If the receiver has no space for it beside its own state, it
-asks the leader whether it may delete its own first (`leadership.follower_may_drop_state`). If it may not, or if even that is
-not enough, it says so and waits. It goes on voting meanwhile. The size is only an estimate, so the receiver checks
-its free space before each commit. A commit without space would end the peer.
+asks the leader whether it may delete its own first (`leadership.follower_may_drop_state`). If it may not, or if even
+that is not enough, it says so and waits. It goes on voting meanwhile. The size is only an estimate, so the receiver
+checks its free space before each commit. A commit without space would end the peer.
 
 The data of a chunk is CBOR: `[state hash, the group's time, [[table, key, payload], ...]]`.
 """
@@ -78,8 +78,8 @@ CHUNK_BYTES = 256 << 10
 
 
 class SnapshotReader:
-    """A reader of the state in chunks. `txn` is an open read transaction on state/, which the caller closes. `incarnation`
-    is this peer's."""
+    """A reader of the state in chunks. `txn` is an open read transaction on state/, which the caller closes.
+    `incarnation` is this peer's."""
 
     def __init__(self, txn: NumberedReadTxn, tables: Sequence[str], incarnation: int) -> None:
         self.tables = tables
@@ -91,8 +91,8 @@ class SnapshotReader:
         self._view = SlotReadTxn(txn, {t: f"{t}@{slot}" for t in tables})
 
     def chunk(self, after: bytes = b"") -> tuple[bytes, bytes | None]:
-        """Return the chunk after the row `after`, and the `after` of the next chunk; None if this is the last one. `after`
-        is the `encode_row_cursor` of the previous chunk's last row; empty for the first chunk."""
+        """Return the chunk after the row `after`, and the `after` of the next chunk; None if this is the last one.
+        `after` is the `encode_row_cursor` of the previous chunk's last row; empty for the first chunk."""
         table_at, start = (after[0], after[1:] + b"\0") if after else (0, b"")
         rows: list[bytes] = []
         size, end = 0, (b"", b"")
@@ -171,8 +171,8 @@ class SnapshotHost(Protocol):
     """What a `SnapshotReceiver` needs of its node."""
 
     def has(self, at: LogId) -> bool:
-        """Return whether the log has everything up to `at`, and it is committed: the snapshot is not needed. The reply that
-        says so waits until these entries are durable."""
+        """Return whether the log has everything up to `at`, and it is committed: the snapshot is not needed. The reply
+        that says so waits until these entries are durable."""
         ...
 
     def reply(
@@ -676,8 +676,8 @@ class SnapshotSender:
         await self._moved.wait()
 
     def _is_running_out_of_space(self, used_bytes: int) -> bool:
-        """Return whether state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot grow
-        much further."""
+        """Return whether state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot
+        grow much further."""
         info = self._node.rsm.writer.engine.info()
         growth = min(info.map_size_bytes - info.used_bytes, info.disk_free_bytes)
         return info.used_bytes > used_bytes and growth < self._node.limits.snapshot_reserve_bytes

@@ -58,8 +58,8 @@ class Follower:
 
 @dataclass(slots=True)
 class Candidate:
-    """The role of a candidate. With `pre` it only asks whether it could win, and the term does not change. `votes` has the
-    answers so far."""
+    """The role of a candidate. With `pre` it only asks whether it could win, and the term does not change. `votes` has
+    the answers so far."""
 
     pre: bool
     transfer: bool = False
@@ -184,8 +184,8 @@ class SentAppend(NamedTuple):
     behind_bytes: int = 0
 
     def lost(self, received: int, context: int, before: float) -> bool:
-        """Return whether this append was lost. The peer has answered heartbeat `context`, and has received the log up to
-        `received`. An append that was sent only just before the heartbeat may still arrive, because networks reorder
+        """Return whether this append was lost. The peer has answered heartbeat `context`, and has received the log up
+        to `received`. An append that was sent only just before the heartbeat may still arrive, because networks reorder
         messages."""
         return self.last > received and self.context < context and self.at <= before
 
@@ -266,8 +266,8 @@ class Progress:
         return self.inflight[0] if self.inflight else None
 
     def matched(self, index: int) -> None:
-        """Record that the peer has the log durably up to `index`. A probe ends only with its own reply: replies to older
-        appends may still come, and each would make the leader send the whole window again."""
+        """Record that the peer has the log durably up to `index`. A probe ends only with its own reply: replies to
+        older appends may still come, and each would make the leader send the whole window again."""
         self.snapshot_at = None
         self.match = max(self.match, index)
         while self.inflight and self.inflight[0].last <= self.match:
@@ -405,8 +405,8 @@ class Durability:
         return now - since
 
     def installed(self, index: int, last: int) -> None:
-        """Record that a snapshot at `index` is the log's durable base. Later entries, if they stay, are durable only up to
-        `stable`."""
+        """Record that a snapshot at `index` is the log's durable base. Later entries, if they stay, are durable only up
+        to `stable`."""
         assert self.in_flight is None or self.in_flight.first is None, "the log is being saved during an installation"
         self.stable = max(min(self.stable, last), index)
         self.dirty = self.stable + 1 if self.stable < last else None
@@ -507,7 +507,8 @@ class CoreState:
     """The incarnation of this peer. The node sets it once, before any input."""
 
     last_leader: tuple[int, PeerId] | None = None
-    """The term and id of the last leader that this peer has known since its start, perhaps itself. Only for the journal."""
+    """The term and id of the last leader that this peer has known since its start, perhaps itself. Only for the
+    journal."""
 
     def __init__(self, me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> None:
         hard = initial.hard
@@ -625,8 +626,8 @@ class CoreState:
 
     @property
     def may_vote(self) -> bool:
-        """Whether this peer has lost nothing, and its disk works. Its own membership does not count: it may be a voter, and
-        not know it yet."""
+        """Whether this peer has lost nothing, and its disk works. Its own membership does not count: it may be a voter,
+        and not know it yet."""
         return self.mode is VotingMode.VOTER and not self.stalled and not self.slow and self.installing is None
 
     @property

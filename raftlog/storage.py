@@ -85,7 +85,8 @@ EMPTY_MEMBERSHIP = Membership((), level=FIRST_LEVEL)
 
 
 class CorruptLog(StoreError):
-    """Records in a peer's directories are missing or contradict each other. The text names them. Nothing was changed."""
+    """Records in a peer's directories are missing or contradict each other. The text names them. Nothing was
+    changed."""
 
 
 class HardStateLost(CorruptLog):
@@ -94,8 +95,8 @@ class HardStateLost(CorruptLog):
 
 
 class StateLost(StoreError):
-    """state/ cannot be used. Put an empty one in its place and start the peer again: the log or another peer has everything
-    that it held."""
+    """state/ cannot be used. Put an empty one in its place and start the peer again: the log or another peer has
+    everything that it held."""
 
 
 class UnknownLevel(TooNew):
@@ -114,8 +115,8 @@ def check_level(entry: Entry) -> None:
 
 
 def format_version_for_level(level: int) -> int:
-    """Return the format version of a database that holds something of this level. No program opens a higher version than it
-    knows."""
+    """Return the format version of a database that holds something of this level. No program opens a higher version
+    than it knows."""
     return BASE_FORMAT_VERSION + level - FIRST_LEVEL
 
 
@@ -133,7 +134,8 @@ def level_of_format_version(version: int) -> int:
 def raise_format_version_to_level(txn: WriteTxn, level: int) -> None:
     """Raise the database's format version, so that programs without this level refuse to open it.
 
-    Call this in a transaction that stores something of the level. Nothing is written below `features.LEVEL_IN_MEMBERSHIP`.
+    Call this in a transaction that stores something of the level. Nothing is written below
+    `features.LEVEL_IN_MEMBERSHIP`.
     """
     if level >= features.LEVEL_IN_MEMBERSHIP:
         raise_format_version(txn, format_version_for_level(level))
@@ -143,8 +145,8 @@ def raise_format_version_to_level(txn: WriteTxn, level: int) -> None:
 class JournalRecord:
     """One line of a peer's journal.
 
-    `name` says what happened, `term` in which term, and `peer` which peer it concerns, if any. `time_ms` is the wall time,
-    `boot` counts the peer's starts, and `owner` is the incarnation of the peer that wrote the line.
+    `name` says what happened, `term` in which term, and `peer` which peer it concerns, if any. `time_ms` is the wall
+    time, `boot` counts the peer's starts, and `owner` is the incarnation of the peer that wrote the line.
     """
 
     time_ms: int
@@ -256,7 +258,8 @@ def awaits_release_after_rollback(hard: HardState) -> bool:
 
 
 def read_hard(txn: ReadTxn) -> HardState:
-    """Read the hard state from log/. If its copies differ, the newer counts. Raises `HardStateLost` if none is readable."""
+    """Read the hard state from log/. If its copies differ, the newer counts. Raises `HardStateLost` if none is
+    readable."""
     copies, errors = read_hard_state_copies(txn)
     if not copies:
         why = errors[0].why if errors else "missing"
@@ -267,8 +270,8 @@ def read_hard(txn: ReadTxn) -> HardState:
     if len(copies) == 1:
         return newest  # the other is damaged or missing, as always in format 1
     # Within one term and vote it may be unclear which copy is newer, so take the cautious value of each field: the peer
-    # recovers if either copy says so, and to the further position. `ZERO_LOG_ID` stays, because only a leader may replace it
-    # (`awaits_release_after_rollback`).
+    # recovers if either copy says so, and to the further position. `ZERO_LOG_ID` stays, because only a leader may
+    # replace it (`awaits_release_after_rollback`).
     recovering = any(hard.mode is VotingMode.RECOVERING for hard in copies)
     return replace(
         newest,
@@ -299,8 +302,8 @@ def read_start_count(txn: ReadTxn) -> int:
 
 
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
-    """Write to state/ the last applied position, with the membership and the state's hash there. The effects of the entries
-    must be in the same transaction."""
+    """Write to state/ the last applied position, with the membership and the state's hash there. The effects of the
+    entries must be in the same transaction."""
     raise_format_version_to_level(txn, membership.level)
     txn.put("meta", b"applied", dumps([pack_log_id(applied), pack_membership(membership), state_hash]))
 
@@ -332,8 +335,8 @@ def write_group_and_wall_time(txn: WriteTxn, stored: StoredTime | None, boot: in
 def read_group_and_wall_time(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
     """Read the times that `write_group_and_wall_time` has stored with this `boot`.
 
-    Return None if the record is missing or damaged, or belongs to another start. In that last case version 0.1.0 has run
-    since, which does not keep the record up to date.
+    Return None if the record is missing or damaged, or belongs to another start. In that last case version 0.1.0 has
+    run since, which does not keep the record up to date.
     """
     try:
         time_ms, wall_ms, its_boot = _read(txn, b"clock", lambda value: [*map(_unpack_number, checked_array(value, 3))])
@@ -361,8 +364,8 @@ def read_live_slot(txn: ReadTxn) -> int:
 
 
 def read_snapshot_install_intent(txn: ReadTxn) -> tuple[LogId, Membership] | None:
-    """Read the position and membership of a snapshot whose installation has begun but not finished. Return None if there is
-    none."""
+    """Read the position and membership of a snapshot whose installation has begun but not finished. Return None if
+    there is none."""
     return None if txn.get("meta", b"intent") is None else _read(txn, b"intent", _unpack_position)
 
 
@@ -386,8 +389,8 @@ def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tu
     """Read consecutive entries from the index `first` on, until `entries_max` or `bytes_max` is reached. Return the
     position of the entry before them, and the entries.
 
-    This also finds compacted entries that are still on disk. No entries are returned if `first` or the entry before it is
-    missing. Raises `CorruptRecord` or `CorruptLog` at a bad entry.
+    This also finds compacted entries that are still on disk. No entries are returned if `first` or the entry before it
+    is missing. Raises `CorruptRecord` or `CorruptLog` at a bad entry.
     """
     entries: list[Entry] = []
     prev, size = ZERO_LOG_ID, 0
@@ -427,8 +430,8 @@ def journal_record(key: bytes, payload: bytes) -> JournalRecord:
 
 
 def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = True) -> None:
-    """Write log entries after the last stored one. Raises `StoreError` if an entry would not be the last in the table. With
-    `append=False` they may have any index."""
+    """Write log entries after the last stored one. Raises `StoreError` if an entry would not be the last in the table.
+    With `append=False` they may have any index."""
     for entry in entries:
         if entry.kind is EntryKind.MEMBERSHIP:
             raise_format_version_to_level(txn, entry.level)
@@ -486,7 +489,8 @@ def _is_compaction(txn: ReadTxn, number: int) -> bool:
 
 
 def _journal_end(txn: ReadTxn) -> int:
-    """Return the number of the journal's last line, or 0. That line may be damaged, which must not stop a write to log/."""
+    """Return the number of the journal's last line, or 0. That line may be damaged, which must not stop a write to
+    log/."""
     try:
         last = txn.last("journal", index_key(1))
     except CorruptRecord as error:
@@ -495,17 +499,18 @@ def _journal_end(txn: ReadTxn) -> int:
 
 
 MAX_ROWS_PER_COMPACTION_COMMIT = 4096
-"""One transaction of a compaction deletes at most this many entries, because votes and acknowledgements wait until it is
-done."""
+"""One transaction of a compaction deletes at most this many entries, because votes and acknowledgements wait until it
+is done."""
 
 
 def write_compaction(
     txn: WriteTxn, base: LogId, membership: Membership, first: int | None = None, journal: Sequence[JournalRecord] = ()
 ) -> bool:
-    """Write the new `base` with its `membership`, and the `journal` lines. Delete the entries below the index `first`: by
-    default, up to the base.
+    """Write the new `base` with its `membership`, and the `journal` lines. Delete the entries below the index `first`:
+    by default, up to the base.
 
-    One call deletes at most `MAX_ROWS_PER_COMPACTION_COMMIT` entries, the oldest ones. Return True if none is left to delete.
+    One call deletes at most `MAX_ROWS_PER_COMPACTION_COMMIT` entries, the oldest ones. Return True if none is left to
+    delete.
     """
     write_journal(txn, journal)
     write_base(txn, base, membership)

@@ -6,10 +6,11 @@ import trio
 
 
 class TimedEvent:
-    """An event on which one task sleeps until it is woken or a deadline passes. Cheaper than a cancel scope for each wait.
+    """An event on which one task sleeps until it is woken or a deadline passes. Cheaper than a cancel scope for each
+    wait.
 
-    The timer only ever moves to an earlier time, so the task may wake too early, and must check again what is due. `run`
-    must be running in another task.
+    The timer only ever moves to an earlier time, so the task may wake too early, and must check again what is due.
+    `run` must be running in another task.
     """
 
     def __init__(self) -> None:
@@ -34,8 +35,8 @@ class TimedEvent:
         self._wake = trio.Event()
 
     async def run(self) -> None:
-        """Run the timer, which rings the event whenever its deadline passes. This never returns, so it needs a task of its
-        own."""
+        """Run the timer, which rings the event whenever its deadline passes. This never returns, so it needs a task of
+        its own."""
         while True:
             with self._timer:
                 await trio.sleep_forever()

@@ -42,8 +42,8 @@ class EntryKind(IntEnum):
     """The kind of data in an entry."""
 
     NOOP = 0
-    """No command. A leader appends one at the beginning of its term, and one for a peer that went back in time. The data is
-    CBOR: [the leader's id, how often it has started]."""
+    """No command. A leader appends one at the beginning of its term, and one for a peer that went back in time. The
+    data is CBOR: [the leader's id, how often it has started]."""
     COMMAND = 1
     """Operations for the state machine (see `shardkv.raftlog.machine`)."""
     MEMBERSHIP = 2
@@ -54,8 +54,8 @@ FIRST_LEVEL = 1
 """The lowest level, that of version 0.1.0."""
 
 MAX_INCARNATION_DISTANCE = 1 << 31
-"""From `features.MEMBER_CHANGES` on, the incarnation of a new or replaced peer differs by less than this from that of an
-existing member. See `Membership.is_near`."""
+"""From `features.MEMBER_CHANGES` on, the incarnation of a new or replaced peer differs by less than this from that of
+an existing member. See `Membership.is_near`."""
 
 HIGHEST_LEVEL = 8
 """The highest level that this program offers. New clusters begin with it."""
@@ -110,9 +110,9 @@ ABANDONED_DISK_ID = (1 << 63) - 1
 class Addition(NamedTuple):
     """The request that has added the member `id`, at first as a learner.
 
-    `address` is the network address in that request. Peers do not connect to it, because the member may have moved since.
-    `disk` is the random id of the last disk (data directory) that the group has accepted for this member while it was a
-    learner, or 0 if there was none.
+    `address` is the network address in that request. Peers do not connect to it, because the member may have moved
+    since. `disk` is the random id of the last disk (data directory) that the group has accepted for this member while
+    it was a learner, or 0 if there was none.
     """
 
     id: PeerId
@@ -124,11 +124,11 @@ class Addition(NamedTuple):
 class Membership:
     """The members of a group, and the level of the entries that follow in the log.
 
-    The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer if the
-    entry is truncated.
+    The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer if
+    the entry is truncated.
 
-    Invariant: the tuples `voters` and `learners` are sorted by id, no id is there twice, and there are at most `MAX_VOTERS`
-    voters.
+    Invariant: the tuples `voters` and `learners` are sorted by id, no id is there twice, and there are at most
+    `MAX_VOTERS` voters.
     """
 
     voters: tuple[Member, ...]
@@ -137,8 +137,8 @@ class Membership:
     next_id: PeerId = 0
     """The id of the next new member: higher than every id that the group has ever used."""
     additions: tuple[Addition, ...] = ()
-    """The requests that have added the current members, recorded from `features.STORED_ADMIN_REQUESTS` on. Each is dropped
-    when its member is removed."""
+    """The requests that have added the current members, recorded from `features.STORED_ADMIN_REQUESTS` on. Each is
+    dropped when its member is removed."""
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
     """The ids of all members, voters first."""
@@ -217,8 +217,8 @@ class HardState:
     commit: int = 0
     mode: VotingMode = VotingMode.VOTER
     recover_to: LogId = ZERO_LOG_ID
-    """The position from which a recovering peer votes and counts again. `ZERO_LOG_ID` if the peer went back in time, and its
-    leader has not named the position yet (`shardkv.raftlog.rollback`)."""
+    """The position from which a recovering peer votes and counts again. `ZERO_LOG_ID` if the peer went back in time,
+    and its leader has not named the position yet (`shardkv.raftlog.rollback`)."""
     highest: LogId = ZERO_LOG_ID
     """The greatest position that was ever durable on this disk. The peer has acknowledged nothing beyond it."""
     log_end: LogId = ZERO_LOG_ID
@@ -265,7 +265,8 @@ class Shortage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReplacementRefused:
-    """The refusal of a replacement, or of another change of members. `why` is one line. If `later`, a retry may succeed."""
+    """The refusal of a replacement, or of another change of members. `why` is one line. If `later`, a retry may
+    succeed."""
 
     why: str
     later: bool = True
@@ -276,7 +277,8 @@ REPAIR_LINE_PREFIX = "repaired: "
 
 
 class RaftRole(IntEnum):
-    """A peer's role in its term (section 5.1). A pre-candidate asks whether it could win, before it starts a new term."""
+    """A peer's role in its term (section 5.1). A pre-candidate asks whether it could win, before it starts a new
+    term."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1

@@ -23,8 +23,8 @@ _slow_link_wait_timestamps: ContextVar[list[float]] = ContextVar("slow_at")
 def track_slow_link_waits() -> Iterator[list[float]]:
     """Yield a list of the times at which the calls of this block still waited for bytes on a slow link.
 
-    A write's time counts for its window only up to the last of them. After that it waits for commits, and slow commits need
-    a large window.
+    A write's time counts for its window only up to the last of them. After that it waits for commits, and slow commits
+    need a large window.
     """
     times: list[float] = []
     before = _slow_link_wait_timestamps.set(times)

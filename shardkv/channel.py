@@ -37,7 +37,8 @@ class SocketPair:
         return self.ours.fileno() >= 0
 
     def send(self, message: bytes, descriptors: Sequence[int]) -> None:
-        """Send a message, from any thread. Without `HAS_SEQPACKET_SOCKETS`, wait until it has arrived. Raises `OSError`."""
+        """Send a message, from any thread. Without `HAS_SEQPACKET_SOCKETS`, wait until it has arrived. Raises
+        `OSError`."""
         if HAS_SEQPACKET_SOCKETS:
             socket.send_fds(self.ours, [message], descriptors)
             return

@@ -151,8 +151,9 @@ class ShardConfig(_IndexSlot):
     def keeping(self, old: ShardConfig, stay: Collection[int] | None = None) -> ShardConfig:
         """Return this configuration, except that the shards in `stay` keep their owners from `old`.
 
-        If a group joins or leaves in this configuration, it is a member only if it owns a shard. Without `stay`, the shards
-        that have no owner keep theirs, and all groups of this configuration stay members."""
+        If a group joins or leaves in this configuration, it is a member only if it owns a shard. Without `stay`, the
+        shards that have no owner keep theirs, and all groups of this configuration stay members.
+        """
         if stay is None:
             kept = self.keeping(old, self.shards_of(NO_OWNER_GID))
             return ShardConfig(self.num, kept.shards, {**kept.groups, **self.groups})
@@ -191,8 +192,9 @@ class ShardConfig(_IndexSlot):
     def check(self, groups: Iterable[int] | None = None) -> None:
         """Check the configuration, as the labs' `CheckConfig` does.
 
-        Raises `ValueError` unless exactly these `groups` are members, each shard has an owner (if there are groups), and no
-        group has two shards more than another. A configuration may fail this after `move`."""
+        Raises `ValueError` unless exactly these `groups` are members, each shard has an owner (if there are groups),
+        and no group has two shards more than another. A configuration may fail this after `move`.
+        """
         if groups is not None and sorted(groups) != list(self.groups):
             raise ValueError(f"the groups are {list(self.groups)}, not {sorted(groups)}")
         if not self.groups:

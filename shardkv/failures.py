@@ -55,8 +55,8 @@ def is_fatal_to_peer(error: BaseException) -> bool:
 
 
 def log_or_reraise(error: BaseException, what: str, log: FailureLogger | None) -> str:
-    """Log an error that was caught while `what` was answered, and return the reason for the reply. Raises the error again if
-    it must end the peer. Without a `log` every error does, so that a simulation fails."""
+    """Log an error that was caught while `what` was answered, and return the reason for the reply. Raises the error
+    again if it must end the peer. Without a `log` every error does, so that a simulation fails."""
     if log is None or is_fatal_to_peer(error):
         raise error
     first = flatten_exception_group(error)[0]

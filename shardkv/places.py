@@ -150,8 +150,8 @@ def read_remaining_keys_advice(directory: Path) -> str:
 
 
 class ControllerAddresses(tuple[str, ...]):
-    """Where to look for the controllers: addresses from a file that may be old, or from a command line. `others` are the
-    group and the address of the file's other peers: these can tell where the controllers are now."""
+    """Where to look for the controllers: addresses from a file that may be old, or from a command line. `others` are
+    the group and the address of the file's other peers: these can tell where the controllers are now."""
 
     others: Sequence[tuple[int, str]] = ()
 

@@ -16,11 +16,11 @@ Word = str | bytes | int | os.PathLike[str]
 def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | Sequence[Word] | None) -> str:
     """Build one line for a POSIX shell: `command("shardkv peer start", name, dir=folder)`.
 
-    `start` is shell text, or a list of words as `subprocess` takes it. An option's name has `_` for `-`, and may end with
-    one, as in `from_`. True gives a flag, None and False leave the option out, and a list or tuple repeats it.
+    `start` is shell text, or a list of words as `subprocess` takes it. An option's name has `_` for `-`, and may end
+    with one, as in `from_`. True gives a flag, None and False leave the option out, and a list or tuple repeats it.
 
-    Pass paths as `Path`: one that begins with a dash gets `./`. If another argument begins with a dash, all arguments come
-    last, after `--`. No program can be given a zero byte, so pass such keys in hex.
+    Pass paths as `Path`: one that begins with a dash gets `./`. If another argument begins with a dash, all arguments
+    come last, after `--`. No program can be given a zero byte, so pass such keys in hex.
     """
     named: list[str] = []
     for name, given in options.items():

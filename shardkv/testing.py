@@ -32,8 +32,8 @@ In a simulated cluster, a `SimWorld` (the functions also work in a `World`):
     check_peers        check that the peers agree
     NetConditions, DiskConditions    how slow and unreliable the network and the disks are
 
-Both kinds of cluster have the calls of `Cluster` (`docs/reference/cluster-tests.md`). Its `workload` adds clients that check
-the cluster, the `CheckingClients`. The calls raise:
+Both kinds of cluster have the calls of `Cluster` (`docs/reference/cluster-tests.md`). Its `workload` adds clients that
+check the cluster, the `CheckingClients`. The calls raise:
 
     ClusterError       there is no such peer or point, or the cluster is not in the state that the call needs
     ProcessError       a real process did not start, or did not end

@@ -36,9 +36,9 @@ KEEP = "keep"
 class TxnResult(NamedTuple):
     """The outcome of a transaction. It is true if all checks held.
 
-    `results` has one item for each step that was done: for `get` the `Versioned` or None, for `put` the new version, for
-    `delete` the deleted version or 0, for `add` the new number, for `append` the new length, for `expire` whether the key
-    exists.
+    `results` has one item for each step that was done: for `get` the `Versioned` or None, for `put` the new version,
+    for `delete` the deleted version or 0, for `add` the new number, for `append` the new length, for `expire` whether
+    the key exists.
     """
 
     held: bool

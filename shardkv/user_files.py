@@ -1,8 +1,8 @@
 """Files and paths as people save and type them. Everything that reads a user's text file does so through this module,
 and so does everything that writes a page or a report.
 
-A file is UTF-8, or UTF-16 or UTF-32 as Windows writes it, with or without a byte order mark. Its lines may end in LF, CRLF
-or CR. Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
+A file is UTF-8, or UTF-16 or UTF-32 as Windows writes it, with or without a byte order mark. Its lines may end in LF,
+CRLF or CR. Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
 
 Clients, peers and commands all import this module, so it must stay cheap.
 """
@@ -72,8 +72,8 @@ def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
 
 
 def lines_with_endings(stream: BinaryIO, line_limit: int) -> Iterator[str]:
-    """Yield lines as `text_lines` does, for data of any size in which a line break may be part of a value: each line keeps
-    its own end."""
+    """Yield lines as `text_lines` does, for data of any size in which a line break may be part of a value: each line
+    keeps its own end."""
     rest, number = "", 1
     for piece in _decoded_chunks(stream, 1 << 63, translate=False):
         if lines := io.StringIO(piece, newline="").readlines():  # the decoder never divides a CRLF
@@ -245,7 +245,8 @@ def without_secrets(text: str) -> str:
 
 
 def _copy_paste_error_hint(text: str, message: str) -> str:
-    """Return a hint if the line that the parser names was copied from a page, or has a word processor's quotes and spaces."""
+    """Return a hint if the line that the parser names was copied from a page, or has a word processor's quotes and
+    spaces."""
     at = re.search(r"at line (\d+)", message)  # tidy: tomllib's words
     line = text.split("\n")[int(at[1]) - 1] if at else ""
     if line.lstrip().startswith("```"):

@@ -35,7 +35,8 @@ be used."""
 
 
 class _CommitTurn:
-    """The right to make the next commit. It is taken once, with `take`, which raises `IndexError` for everybody else."""
+    """The right to make the next commit. It is taken once, with `take`, which raises `IndexError` for everybody
+    else."""
 
     __slots__ = ("take", "until_passed")
 
@@ -123,8 +124,9 @@ def _failpoint_iterator(point: Failpoint) -> Iterable[None]:
 def _run_gc_if_due() -> None:
     """Trigger a garbage collection now if one is nearly due.
 
-    Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a limit.
-    A commit makes very few. So make more than that now, and drop them."""
+    Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a
+    limit. A commit makes very few. So make more than that now, and drop them.
+    """
     list(map(set, _GC_TRIGGER_ITEMS))
 
 

@@ -70,8 +70,8 @@ class ReadTxn(Protocol):
     def scan(
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all (key, payload) with start <= key < stop, in the order of the keys or in reverse. `stop=None` means the
-        end of the table.
+        """Yield all (key, payload) with start <= key < stop, in the order of the keys or in reverse. `stop=None` means
+        the end of the table.
 
         Read the iterator to its end before you write to the same table in the same transaction.
         """
@@ -204,7 +204,8 @@ class Writer(Protocol):
     def submit(
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
     ) -> None:
-        """Queue a job. `step` names it for failpoints. Never blocks. After `fence()` or a failure the job is dropped."""
+        """Queue a job. `step` names it for failpoints. Never blocks. After `fence()` or a failure the job is
+        dropped."""
         ...
 
     def submit_inline(

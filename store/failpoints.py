@@ -98,8 +98,8 @@ class RemoteStep(NamedTuple):
 FAILPOINTS: dict[str, Failpoint] = {}
 """All failpoints of the loaded modules, by name."""
 FAILPOINT_OBSERVERS: list[Callable[[Failpoint, object], None]] = []
-"""Called with the arguments of each `reach`. This is how a simulation, which has many peers in one process, crashes one, and
-how a real peer of a test gets a slow or failing disk."""
+"""Called with the arguments of each `reach`. This is how a simulation, which has many peers in one process, crashes
+one, and how a real peer of a test gets a slow or failing disk."""
 EXIT_HOOKS: list[Callable[[str], object]] = []
 """Called with the name of a failpoint just before it ends the process."""
 

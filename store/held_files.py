@@ -1,7 +1,7 @@
 """The files that a writer has open: which ones they are, and the locks that tell this to other processes.
 
-A path says nothing about an open file, because the file may be deleted or replaced at any time. py-lmdb does not show its
-descriptors. So a writer opens its own just before LMDB does, and keeps them until LMDB has closed the files.
+A path says nothing about an open file, because the file may be deleted or replaced at any time. py-lmdb does not show
+its descriptors. So a writer opens its own just before LMDB does, and keeps them until LMDB has closed the files.
 
 **The rule**: whatever a writer knows about the identity of its files comes from these descriptors.
 """
@@ -42,7 +42,8 @@ _HAS_RANGE_LOCKS = sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK")
 
 
 def database_paths(path: Path) -> list[str]:
-    """List a database's directory and files. All its writers must have the same ones open, or their locks do not meet."""
+    """List a database's directory and files. All its writers must have the same ones open, or their locks do not
+    meet."""
     return [str(path / name) for name in ("", DATA_FILE, LOCK_FILE, OWNER_FILE)]
 
 
@@ -180,8 +181,8 @@ def _hold_open(file: Path, flags: int, until: ExitStack) -> int:
 
 
 def _refuse_if_read_here(path: Path) -> None:
-    """Raise `CannotOpen` if this process reads the database. py-lmdb would refuse too, but then closing our descriptor of
-    lock.mdb would end that reader's locks."""
+    """Raise `CannotOpen` if this process reads the database. py-lmdb would refuse too, but then closing our descriptor
+    of lock.mdb would end that reader's locks."""
     with suppress(OSError):  # only Linux and macOS can tell
         if is_mapped(path) and path.resolve() not in inherited.fork_inherited_env_paths:
             raise CannotOpen(f"{path} is already open in this process")

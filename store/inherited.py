@@ -1,10 +1,10 @@
 """LMDB environments that a forked process has inherited, and must leave alone.
 
 Closing one would free the parent's slots in the table of readers, so a writer could reuse pages that the parent is
-reading. It would wait forever for calls of the parent's threads. And it would close descriptors by their numbers, which may
-belong to the program's own files by now: a daemon closes all that it has inherited. So the child never closes the
-environment, and opens the files a second time. LMDB allows that, because POSIX locks are not inherited. Only py-lmdb's list
-of open files does not know about forks.
+reading. It would wait forever for calls of the parent's threads. And it would close descriptors by their numbers, which
+may belong to the program's own files by now: a daemon closes all that it has inherited. So the child never closes the
+environment, and opens the files a second time. LMDB allows that, because POSIX locks are not inherited. Only py-lmdb's
+list of open files does not know about forks.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ _patch_locks_by_pid: dict[int, threading.Lock] = {}
 
 
 def keep_env_from_being_freed(env: object, until: ExitStack) -> None:
-    """Keep Python from freeing, and thereby closing, an environment. This also holds at the exit of a forked process."""
+    """Keep Python from freeing, and thereby closing, an environment. This also holds at the exit of a forked
+    process."""
     import ctypes  # slow to load
 
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(env))

@@ -1,6 +1,7 @@
 """The size of a database's map. LMDB maps the whole database into the address space, and it cannot grow beyond that.
 
-A map takes no memory and no disk space, but it counts for `ulimit -v`. Its size is chosen each time a database is opened.
+A map takes no memory and no disk space, but it counts for `ulimit -v`. Its size is chosen each time a database is
+opened.
 """
 
 from __future__ import annotations

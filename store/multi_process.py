@@ -198,7 +198,8 @@ class MultiProcessEngine(LmdbEngine):
         self._failed_file = str(path / FAILED_COMMIT_FILE)
         self._close_s = CLOSE_TIMEOUT_S
         self._directory = -1
-        """The descriptor for the write lock. It stays open, so a commit works when the process has run out of descriptors."""
+        """The descriptor for the write lock. It stays open, so a commit works when the process has run out of
+        descriptors."""
         self._using_directory = threading.Lock()
         """`flock` does not keep apart the threads that use one descriptor."""
 
@@ -222,8 +223,9 @@ class MultiProcessEngine(LmdbEngine):
             locks = undo.enter_context(ExitStack())
             owner, is_first = share_ownership(path)
             locks.callback(end_ownership, owner)
-            # py-lmdb takes the mutex of LMDB's table of readers while holding the GIL. A process that was stopped with that
-            # mutex would freeze all others. A spare transaction keeps its slot, so the usual read does not need the mutex.
+            # py-lmdb takes the mutex of LMDB's table of readers while holding the GIL. A process that was stopped with
+            # that mutex would freeze all others. A spare transaction keeps its slot, so the usual read does not need
+            # the mutex.
             map_bytes = _agreed_map_bytes(path, owner, is_first)
             readers = _allocate_readers(path) if is_first else DEFAULT_READERS
             lmdb_locks = locks.enter_context(ExitStack())
@@ -262,8 +264,8 @@ class MultiProcessEngine(LmdbEngine):
                         os.access(self._failed_file, os.F_OK)
                         and read_failed_commit_txnid(self.path) == self.last_txnid() + 1
                     ):
-                        # The disk may have the meta page of that commit, whose pages this one is about to overwrite. LMDB has
-                        # restored the old meta page, but only in the page cache.
+                        # The disk may have the meta page of that commit, whose pages this one is about to overwrite.
+                        # LMDB has restored the old meta page, but only in the page cache.
                         self._env.sync(True)
                     if not next(self._writes) % WRITES_PER_READER_CHECK:
                         self.check_readers()
@@ -359,8 +361,8 @@ def _reader_table_bytes(readers: int) -> int:
 
 
 def _allocate_readers(path: Path) -> int:
-    """Let the first sharer allocate the table of readers, and return how many to ask LMDB for. LMDB uses all that fit into
-    the file, so a full disk gets the default. A longer file would have holes (see `shardkv.store.lock_file`)."""
+    """Let the first sharer allocate the table of readers, and return how many to ask LMDB for. LMDB uses all that fit
+    into the file, so a full disk gets the default. A longer file would have holes (see `shardkv.store.lock_file`)."""
     prepare_lock_file(path)
     try:
         with (path / LOCK_FILE).open("r+b") as table:

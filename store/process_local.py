@@ -1,8 +1,8 @@
 """State that a forked process must not take over from its parent.
 
-C code, such as uWSGI, forks without the hooks of `os.register_at_fork`. So this state is found by the process id, and the
-hook only makes a child let go of its parent's files earlier than at its first call. There is no lock (see the rule of
-`shardkv.client.loop`).
+C code, such as uWSGI, forks without the hooks of `os.register_at_fork`. So this state is found by the process id, and
+the hook only makes a child let go of its parent's files earlier than at its first call. There is no lock (see the rule
+of `shardkv.client.loop`).
 
 By that first call, the child may have closed the descriptors that it inherited, and opened its own files under the same
 numbers. So whoever lets go of a descriptor must first check that it is still the same file (`file_identity`).
@@ -50,7 +50,8 @@ def notice_fork() -> dict[ProcessLocal[Any], Any]:
     """Return this process's values of all `ProcessLocal` objects. In a newly forked child, first release the parent's
     values."""
     if (process := getpid()) not in _values_by_pid:
-        # Trio would hand its next job to an idle thread of the parent. Only its own hook prevents that, by this private name.
+        # Trio would hand its next job to an idle thread of the parent. Only its own hook prevents that, by this private
+        # name.
         getattr(sys.modules.get("trio._core._thread_cache"), "clear_worker_threads", int)()
         for parent in _values_by_pid.copy().keys() - {process}:
             for local, value in _values_by_pid.pop(parent, {}).items():

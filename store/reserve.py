@@ -1,10 +1,10 @@
 """The reserve: disk space that a database owns, so that no other program can take it from a commit.
 
-The reserve is allocated after the end of `data.mdb`, and does not change the file's length. Commits grow into it, and it is
-refilled while the disk has space. It outlives its process.
+The reserve is allocated after the end of `data.mdb`, and does not change the file's length. Commits grow into it, and
+it is refilled while the disk has space. It outlives its process.
 
-Two things give space back (`LmdbEngine._trim`). A commit that outgrows the reserve makes XFS allocate up to the file's size
-again, and XFS keeps that space in a file that has a reserve. And an embedded store that is closed keeps only
+Two things give space back (`LmdbEngine._trim`). A commit that outgrows the reserve makes XFS allocate up to the file's
+size again, and XFS keeps that space in a file that has a reserve. And an embedded store that is closed keeps only
 `reserve_bytes_when_closed`. In both cases the reserve that stays becomes a part of the file's length.
 
 **The rule of this module**: a commit begins only if `Reserve.commit_shortfall` finds space for it. LMDB does not tell
@@ -53,7 +53,8 @@ def release_reserve(path: Path) -> None:
         os.truncate(file, file.stat().st_size)  # which frees the blocks after its end
         sizes = read_file_sizes(path)
         if sizes.size_bytes > sizes.needed_bytes:
-            # The reserve has become a part of the length. Only zeros are cut off, because the meta pages may be damaged.
+            # The reserve has become a part of the length. Only zeros are cut off, because the meta pages may be
+            # damaged.
             with file.open("rb") as stream:
                 stream.seek(sizes.needed_bytes)
                 written_bytes = len(stream.read().rstrip(b"\0"))
@@ -125,7 +126,8 @@ class Reserve:
         return room
 
     def _allocate(self, start: int, stop: int) -> int:
-        """Allocate a range of the file, and return the error's number, or 0. `os.posix_fallocate` would lengthen the file."""
+        """Allocate a range of the file, and return the error's number, or 0. `os.posix_fallocate` would lengthen the
+        file."""
         import ctypes  # only writers need it
 
         before, code = self._allocated, errno.ENOSYS

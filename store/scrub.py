@@ -61,8 +61,8 @@ class Scrubber:
         return found
 
     def _can_go_on_after(self, table: str, key: bytes) -> bool:
-        """Return whether a search finds the place just after this damaged record. If the key itself is damaged, the scrub
-        could otherwise read in a circle, or skip records unnoticed."""
+        """Return whether a search finds the place just after this damaged record. If the key itself is damaged, the
+        scrub could otherwise read in a circle, or skip records unnoticed."""
         if key < self._start:
             return False
         try:

@@ -70,8 +70,8 @@ class DiskFiles:
             os.close(handle)
 
     def _release_page_cache(self, number: int) -> None:
-        """Start the writeback of a finished file, without waiting for it. A second call frees its page cache. Otherwise the
-        kernel writes all files in one burst, and the log's syncs wait behind them."""
+        """Start the writeback of a finished file, without waiting for it. A second call frees its page cache. Otherwise
+        the kernel writes all files in one burst, and the log's syncs wait behind them."""
         if hasattr(os, "posix_fadvise"):
             with suppress(OSError):
                 handle = os.open(self._path(number), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
@@ -112,8 +112,9 @@ class MemoryFiles:
 class Segments:
     """A writer that appends to the newest file.
 
-    It starts with a new one, because the last one may end with half a write. Use it from one thread at a time. Everything
-    here may raise `OSError`; create a new object afterwards."""
+    It starts with a new one, because the last one may end with half a write. Use it from one thread at a time.
+    Everything here may raise `OSError`; create a new object afterwards.
+    """
 
     def __init__(self, files: Files) -> None:
         self._files = files

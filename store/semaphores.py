@@ -1,14 +1,15 @@
 """LMDB's two locks on macOS, which are named semaphores. On other systems, this module does nothing.
 
 One guards the table of readers, and the other one write transactions. The first process that opens a database creates
-them, and writes their names into lock.mdb. The last one that closes it removes them. The kernel does nothing for a killed
-process: what it held stays taken, and the names stay until the next boot. macOS has a fixed number of them.
+them, and writes their names into lock.mdb. The last one that closes it removes them. The kernel does nothing for a
+killed process: what it held stays taken, and the names stay until the next boot. macOS has a fixed number of them.
 
-macOS cannot list the names, and lock.mdb may be deleted, replaced or overwritten at any time. So each opening makes a hard
-link to it in the user's temporary folder, named after the semaphores. LMDB's file locks show through the link whether the
-file is still in use.
+macOS cannot list the names, and lock.mdb may be deleted, replaced or overwritten at any time. So each opening makes a
+hard link to it in the user's temporary folder, named after the semaphores. LMDB's file locks show through the link
+whether the file is still in use.
 
-**The rule**: touch only the semaphores that were made for this very lock file. A copy of it has the names of its original.
+**The rule**: touch only the semaphores that were made for this very lock file. A copy of it has the names of its
+original.
 """
 
 from __future__ import annotations
@@ -181,7 +182,8 @@ def _open_semaphore(name: bytes) -> Iterator[int | None]:
 
     ctypes.set_errno(0)
     semaphore = _load_libc().sem_open(name, 0)
-    # On macOS the result is a descriptor, which may be 0, or else -1. The C library of the tests' imitation fails with 0.
+    # On macOS the result is a descriptor, which may be 0, or else -1. The C library of the tests' imitation fails with
+    # 0.
     if semaphore in (-1, 0) and (number := ctypes.get_errno()):
         if number in (errno.EMFILE, errno.ENFILE):  # the semaphore may well exist
             raise OSError(number, os.strerror(number))
@@ -252,8 +254,9 @@ def _is_name_derived_from_file(name: bytes, lock_file: int) -> bool:
     """Return whether LMDB has derived a semaphore's name from this file. One in 2**32 other names passes too.
 
     The name is the FNV-1a hash of the device (4 bytes), 4 bytes of padding, and the inode (8 bytes). The padding is not
-    initialized, so the name cannot be computed. Instead, this runs the hash forwards over the device and backwards over the
-    inode, and looks for a padding that joins the two."""
+    initialized, so the name cannot be computed. Instead, this runs the hash forwards over the device and backwards over
+    the inode, and looks for a padding that joins the two.
+    """
     status = os.fstat(lock_file)
     before, after = _FNV_OFFSET_BASIS, _decode_name_hash(name)
     for byte in (status.st_dev & 0xFFFF_FFFF).to_bytes(4, sys.byteorder):

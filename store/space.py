@@ -1,8 +1,8 @@
 """Free space: a peer must stop accepting writes before it can no longer delete.
 
 Even a delete needs space. So if little is free, on the disk or in LMDB's map, the alarm begins: the peer refuses writes
-that need space, and accepts deletes. The alarm ends when a little more is free than at its beginning. Other programs can
-take the rest of the disk; then a database still has what it owns (`shardkv.store.reserve`).
+that need space, and accepts deletes. The alarm ends when a little more is free than at its beginning. Other programs
+can take the rest of the disk; then a database still has what it owns (`shardkv.store.reserve`).
 
 LMDB reuses the pages of deleted data, but does not give them back to the disk. So free pages in state/ do not help
 log/ or other programs. If the disk is short of space and a database has many free pages, its file is shrunk
@@ -63,13 +63,15 @@ def real_disk_free(path: Path) -> int:
 
 
 def disk_free(path: Path) -> int:
-    """Return `real_disk_free`, or 0 if a test has told this process that its disk is full (`SIMULATED_DISK_FULL_CHECKS`)."""
+    """Return `real_disk_free`, or 0 if a test has told this process that its disk is full
+    (`SIMULATED_DISK_FULL_CHECKS`)."""
     free = real_disk_free(path)
     return 0 if any(seems_full() for seems_full in SIMULATED_DISK_FULL_CHECKS) else free
 
 
 def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = MIN_SHRINK_GAIN_BYTES) -> bool:
-    """Return whether the disk is short of space, this database can give much of it back, and there is space for the copy."""
+    """Return whether the disk is short of space, this database can give much of it back, and there is space for the
+    copy."""
     info = engine.info()
     freed = info.free_pages * info.page_size_bytes
     copy = info.used_bytes - freed
@@ -113,8 +115,8 @@ def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> s
     live = keys.live_bytes
     if not any(space.alarm for space in others) and live > wanted:  # free pages end only their own database's alarm
         return ", or delete keys"
-    # Otherwise the file must shrink, which copies the keys that stay. Both bounds are estimates with a margin, since too
-    # low a figure would leave the alarm on. The copy gets only half of the free disk, as the deletes use some of it
+    # Otherwise the file must shrink, which copies the keys that stay. Both bounds are estimates with a margin, since
+    # too low a figure would leave the alarm on. The copy gets only half of the free disk, as the deletes use some of it
     # first. And the file must give back `wanted` plus `MIN_SHRINK_GAIN_BYTES`, below which it is not shrunk at all.
     may_stay = min(disk_left // 2, live + keys.freed_bytes - wanted - MIN_SHRINK_GAIN_BYTES)
     # Deletes need space too, so a nearly full disk gets no such advice. Room for a copy of all keys is enough. For a
@@ -162,8 +164,8 @@ class SpaceMonitor:
         map_free = info.map_size_bytes - info.used_bytes + freed
         free = self._disk_free_bytes(self.directory) + freed
         factor = ALARM_HYSTERESIS_FACTOR if self._alarm else 1.0
-        # The database that fills the disk must stop first. Otherwise deletes in it would not help log/ and other peers on
-        # the same disk: their alarms would last until nearly everything is deleted.
+        # The database that fills the disk must stop first. Otherwise deletes in it would not help log/ and other peers
+        # on the same disk: their alarms would last until nearly everything is deleted.
         disk_reserve = self.disk_reserve_bytes + min(info.used_bytes // 8, self.disk_reserve_bytes)
         self._alarm = map_free < self.map_reserve_bytes * factor or free < disk_reserve * factor
         wanted = max(0, int(disk_reserve * ALARM_HYSTERESIS_FACTOR) - free) if self._alarm else 0

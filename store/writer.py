@@ -46,8 +46,9 @@ class CommitStalled(StoreError):
 class StallDetector:
     """The detector of a job that takes too long.
 
-    Call `poll` every `poll_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for a
-    slow disk."""
+    Call `poll` every `poll_s` seconds. It counts the calls and not the time, so a pause of the process is not taken for
+    a slow disk.
+    """
 
     def __init__(self, limit_s: float, poll_s: float) -> None:
         self._limit_s = limit_s
@@ -316,7 +317,8 @@ class ThreadWriter:
             on_done(result)
 
     def _report_done_guarded(self) -> None:
-        """Run `_report_done` outside of any task. There Trio would take an exception for a bug of its own, and hide it."""
+        """Run `_report_done` outside of any task. There Trio would take an exception for a bug of its own, and hide
+        it."""
         try:
             self._report_done()
         except Exception as error:  # noqa: BLE001  # tidy: the peer's state may be half changed, so this is fatal
@@ -348,8 +350,8 @@ class ThreadWriter:
         await trio.lowlevel.checkpoint()
 
     def close(self, wait_s: float | None = None) -> None:
-        """See `Writer.close`. Call `drain` first if no job may be lost. Waits at most `wait_s` or `CLOSE_TIMEOUT_S` for the
-        current job, because the disk may hang. If this job fails, that is still reported."""
+        """See `Writer.close`. Call `drain` first if no job may be lost. Waits at most `wait_s` or `CLOSE_TIMEOUT_S` for
+        the current job, because the disk may hang. If this job fails, that is still reported."""
         self._closing = True
         self._jobs.put(None)
         self._drainers.unpark_all()

@@ -9,8 +9,8 @@ LONG_TIMEOUT_S = 3600
 
 
 def pytest_collection() -> None:
-    """By default, Hypothesis fails a test if an example takes 200 ms, or if drawing examples is slow. This comes before the
-    test files are imported, because `@settings` copies the profile that is loaded then."""
+    """By default, Hypothesis fails a test if an example takes 200 ms, or if drawing examples is slow. This comes before
+    the test files are imported, because `@settings` copies the profile that is loaded then."""
     from hypothesis import HealthCheck, settings
 
     settings.register_profile("any speed", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -25,8 +25,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """pytest-trio uses a virtual clock only if it is an argument of the test itself. If only a fixture asks for it, the test
-    runs in real time, and passes until the machine is busy."""
+    """pytest-trio uses a virtual clock only if it is an argument of the test itself. If only a fixture asks for it, the
+    test runs in real time, and passes until the machine is busy."""
     if not isinstance(item, pytest.Function):
         return
     clocks = CLOCKS.intersection(item.fixturenames)

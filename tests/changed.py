@@ -1,7 +1,7 @@
 """Run the tests that a change touches, and say which ones were left out. This is `make test-changed`.
 
-The choice is made by reading the files, so it is a good guess and no proof: a test can also reach a module through other
-modules, or by running the command `shardkv`. Options that are not listed here go to pytest.
+The choice is made by reading the files, so it is a good guess and no proof: a test can also reach a module through
+other modules, or by running the command `shardkv`. Options that are not listed here go to pytest.
 """
 
 # ruff: noqa: T201
@@ -49,8 +49,8 @@ def git(root: Path, *words: str) -> str:
 
 
 def changed_files(root: Path, since: str) -> list[str]:
-    """Return the files that differ from the commit at which this branch left `since`, whether they are committed or not.
-    A renamed file is listed under both names, because a test may still import the old one."""
+    """Return the files that differ from the commit at which this branch left `since`, whether they are committed or
+    not. A renamed file is listed under both names, because a test may still import the old one."""
     base = git(root, "merge-base", "--end-of-options", since, "HEAD").strip()
     tracked = git(root, "diff", "-z", "--name-only", "--no-renames", base, "--")
     untracked = git(root, "ls-files", "-z", "--others", "--exclude-standard")
@@ -116,7 +116,8 @@ class Checkout:
         return found
 
     def _nearest_tests(self, path: str) -> set[str]:
-        """Return the tests that use a module. If there are none, take those of the modules that import it, and so on."""
+        """Return the tests that use a module. If there are none, take those of the modules that import it, and so
+        on."""
         seen, modules = {path}, {path}
         while modules and not (tests := self._tests_that_use(modules)):
             modules = {user for module in modules for user in self._users[module]} - seen
@@ -133,9 +134,9 @@ class Checkout:
         return seen & self.test_files
 
     def _tests_that_read(self, path: str) -> set[str]:
-        """Return the tests of a file that is no module, such as a page, an example or a template: those that name it, and
-        those of the modules that name it. A helper counts only for the tests beside it, because the helper that copies the
-        checkout names every file at its top."""
+        """Return the tests of a file that is no module, such as a page, an example or a template: those that name it,
+        and those of the modules that name it. A helper counts only for the tests beside it, because the helper that
+        copies the checkout names every file at its top."""
         names = {path, PurePosixPath(path).name} if PurePosixPath(path).suffix else {path}
         if path.startswith("docs/examples/"):  # tests copy or run an example's whole folder
             names.add(folder_of(path).removeprefix("docs/"))
@@ -166,7 +167,8 @@ class Checkout:
         return names | set(DOTTED_NAME.findall(source.text)) if source.top == "tests" else names
 
     def _homes(self, name: str) -> Iterator[str]:
-        """Yield the module that a dotted name belongs to. If that only imports the name, go on to where it is defined."""
+        """Yield the module that a dotted name belongs to. If that only imports the name, go on to where it is
+        defined."""
         seen = set()
         while name and name not in seen:
             seen.add(name)
@@ -191,8 +193,8 @@ class Checkout:
 
 
 def only_changed_pages(touched: dict[str, set[str]]) -> list[str]:
-    """Return the options with which pytest runs the commands of no other pages than the changed ones. That is right only
-    if nothing but pages touches their tests."""
+    """Return the options with which pytest runs the commands of no other pages than the changed ones. That is right
+    only if nothing but pages touches their tests."""
     causes = [path for path, tests in touched.items() if PAGE_TESTS in tests]
     if not causes or not all(re.fullmatch(r"[\w/-]+\.md", path) for path in causes):
         return []
@@ -200,7 +202,8 @@ def only_changed_pages(touched: dict[str, set[str]]) -> list[str]:
 
 
 def by_folder(tests: set[str], all_tests: set[str]) -> Iterator[str]:
-    """Yield a line for each folder that has only some of its test files among `tests`, and then the folders that have all."""
+    """Yield a line for each folder that has only some of its test files among `tests`, and then the folders that have
+    all."""
     counts, totals = Counter(map(folder_of, tests)), Counter(map(folder_of, all_tests))
     whole = sorted(folder for folder in counts if counts[folder] == totals[folder])
     for folder in sorted(counts.keys() - set(whole)):

@@ -87,8 +87,8 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
-    """The workers of pytest-xdist take turns at each file. In a fresh checkout the first one compiles it and its imports,
-    which is three quarters of a collection, and the others find the bytecode."""
+    """The workers of pytest-xdist take turns at each file. In a fresh checkout the first one compiles it and its
+    imports, which is three quarters of a collection, and the others find the bytecode."""
     if not isinstance(collector, pytest.Module):
         return (yield)
     with collector.path.open("rb") as file:
@@ -103,8 +103,8 @@ SLOW_FIXTURES = {"installed", "used_disks", "shardkv_both"}
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests with real processes share one worker of `--dist loadgroup`, so that one cluster at a time asks for the
-    processor. So do the quick tests of each file, and all that use a fixture of their module, which is then built only once.
-    Nobody can replace the methods of compiled classes."""
+    processor. So do the quick tests of each file, and all that use a fixture of their module, which is then built only
+    once. Nobody can replace the methods of compiled classes."""
     seen = set()
     for item in items:
         fixtures = getattr(item, "fixturenames", ())
@@ -140,7 +140,8 @@ def uses_a_module_fixture(item: pytest.Item) -> bool:
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Many of our tests pass because a sweep finds a planted bug. The plugin's summary would list those as failed sweeps."""
+    """Many of our tests pass because a sweep finds a planted bug. The plugin's summary would list those as failed
+    sweeps."""
     if not report.failed:
         vars(report).pop(SUMMARY_REPORT_ATTR, None)
 
@@ -192,8 +193,8 @@ def _pages() -> int:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol() -> Iterator[None]:
-    """A simulated world is a cycle of objects. Python looks for cycles when there are many new objects, however large they
-    are: tests with large values would leave more than a gigabyte."""
+    """A simulated world is a cycle of objects. Python looks for cycles when there are many new objects, however large
+    they are: tests with large values would leave more than a gigabyte."""
     done = yield
     gc.collect(0)  # cheap; an unclosed file is then reported close to its test
     if _pages() > _kept[0] + GARBAGE_PAGES:

@@ -80,8 +80,9 @@ INSPECT = {
     "judge": "checks lost_writes",
 }
 
-# Inside one folder of the simulator, objects hold each other: a world and its hosts, or ports and their connections. They may
-# name each other's types, as a protocol for each would only repeat its class. Between its folders, every import counts.
+# Inside one folder of the simulator, objects hold each other: a world and its hosts, or ports and their connections.
+# They may name each other's types, as a protocol for each would only repeat its class. Between its folders, every
+# import counts.
 ONE_MODEL = "tools/testkit/world/"
 
 

@@ -1,5 +1,5 @@
-"""Makes this Python look like that of another system, as far as names go. The kernel stays Linux, and so does Trio, which
-must be loaded before."""
+"""Makes this Python look like that of another system, as far as names go. The kernel stays Linux, and so does Trio,
+which must be loaded before."""
 
 import ctypes  # noqa: F401
 import fcntl

@@ -1,5 +1,5 @@
-"""`.ci/run` runs each test once, goes on after a failure, and leaves nothing running. `make` is a stand-in here, and nothing
-waits."""
+"""`.ci/run` runs each test once, goes on after a failure, and leaves nothing running. `make` is a stand-in here, and
+nothing waits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""A program that a test starts as a fork behaves like a new process, and nothing stays behind: see `tests.support.forks`."""
+"""A program that a test starts as a fork behaves like a new process, and nothing stays behind: see
+`tests.support.forks`."""
 
 import os
 import re

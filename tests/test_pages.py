@@ -1,7 +1,9 @@
-"""Every command on the pages in docs/ is run here, in its order, unless `ELSEWHERE` or `NOT_RUN` has it, with the reason.
+"""Every command on the pages in docs/ is run here, in its order, unless `ELSEWHERE` or `NOT_RUN` has it, with the
+reason.
 
-Commands stand in ```sh blocks; one with the comment `fails` or `exit code N` ends so. A block behind "Save it as `FILE`:" is
-that file. The other Python programs are on the pages of `ELSEWHERE`, whose tests run them.
+Commands stand in ```sh blocks; one with the comment `fails` or `exit code
+N` ends so. A block behind "Save it as `FILE`:" is that file. The other Python programs are on the pages of `ELSEWHERE`,
+whose tests run them.
 """
 
 from __future__ import annotations
@@ -75,7 +77,8 @@ COMPARED = {
     "quorum-loss.md": samples.RUN,
     "using-it.md": samples.RUN,
 }
-"""Pages whose blocks of text are compared with the output of the commands before them, and what varies in that output."""
+"""Pages whose blocks of text are compared with the output of the commands before them, and what varies in that
+output."""
 
 NOT_RUN = {
     "minutes or hours; tests/tools/chaos runs short campaigns": (
@@ -203,7 +206,8 @@ def test_the_api_page_has_every_name_of_the_client() -> None:
     assert sorted(named) == shardkv.__all__
 
 
-# --- pages on stories: what is said is compared ------------------------------------------------------------------------
+# --- pages on stories: what is said is compared
+# ------------------------------------------------------------------------
 
 
 def sections() -> list[tuple[str, str]]:
@@ -236,7 +240,8 @@ def output(line: str) -> str:
     return done.output
 
 
-# --- the others --------------------------------------------------------------------------------------------------------
+# --- the others
+# --------------------------------------------------------------------------------------------------------
 
 
 def run_page(page: str, shell: Shell) -> None:
@@ -266,7 +271,8 @@ def with_free_ports(lines: Sequence[str]) -> list[str]:
 
 
 def on_this_machine(command: str, folder: Path) -> str:
-    """With the addresses that the peers have here for those of the page: the first controller and the first of group 1."""
+    """With the addresses that the peers have here for those of the page: the first controller and the first of group
+    1."""
     if "127.0.0.1:7" not in command:
         return command
     groups = need_manifest(folder / "shardkv-data").groups

@@ -38,7 +38,8 @@ TOP_LEVEL = {*PACKAGES, "tests", "docs", ".ci"} | {
     *("LICENSE", "Makefile", "pyproject.toml", "setup.py", ".gitignore"),
 }
 
-# The modules that know LMDB: the engine, and the file that it opens. The tests of their package may too: they forge damage.
+# The modules that know LMDB: the engine, and the file that it opens. The tests of their package may too: they forge
+# damage.
 LMDB_MODULE = "store/lmdb_engine.py"
 LMDB_MODULES = {LMDB_MODULE, "store/data_file.py", "store/lock_file.py", "store/rescue.py", "store/caller_commits.py"}
 # The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
@@ -80,8 +81,8 @@ IMPURE_STDLIB = frozenset(
     }
 )
 
-# The simulated network could become a package of its own: it needs Trio, and what Trio itself is made of. It shares a few
-# modules with other tools, which obey the same.
+# The simulated network could become a package of its own: it needs Trio, and what Trio itself is made of. It shares a
+# few modules with other tools, which obey the same.
 STAND_ALONE = (
     "shardkv.tools.testkit.world",
     "shardkv.tools.common.cuts",
@@ -251,8 +252,8 @@ class Tree:
         return texts
 
     def lines_containing(self, words: Sequence[str]) -> Iterator[tuple[str, int, str]]:
-        """The lines of all text files that have one of these lower-case words in any case, as (path, line number, line).
-        To try a rule's pattern on every line would take ten times as long."""
+        """The lines of all text files that have one of these lower-case words in any case, as (path, line number,
+        line). To try a rule's pattern on every line would take ten times as long."""
         for path, text in self._texts.items():
             if present := list(filter(text.lower().__contains__, words)):
                 for number, line in enumerate(text.splitlines(), 1):
@@ -298,8 +299,8 @@ def no_test_file_is_imported(tree: Tree) -> list[str]:
 
 
 def there_is_one_import_name(tree: Tree) -> list[str]:
-    """By its folder's name alone a module would be loaded a second time, and an installed one not be found. Names in texts
-    count too: they start processes, plant bugs and patch modules."""
+    """By its folder's name alone a module would be loaded a second time, and an installed one not be found. Names in
+    texts count too: they start processes, plant bugs and patch modules."""
     modules = {source.module.removeprefix("shardkv.") for source in tree.product_sources if source.top in LINKED}
     named = re.compile(rf"(?<![\w./-])(?:{'|'.join(LINKED)})(?:\.[a-z_]\w*)+(?!\w*\()")
     wrong = {
@@ -450,8 +451,8 @@ def levels_are_compared_with_features(tree: Tree) -> list[str]:
 
 
 def no_sentence_is_searched_for(tree: Tree) -> list[str]:
-    """Its writer could be reworded without its reader. Use an attribute or a subclass; for text that is sent or stored, one
-    name for both. The words of another program need `# tidy: whose they are`."""
+    """Its writer could be reworded without its reader. Use an attribute or a subclass; for text that is sent or stored,
+    one name for both. The words of another program need `# tidy: whose they are`."""
     wrong = []
     for source in tree.product_sources:
         if source.path in MAY_SEARCH:

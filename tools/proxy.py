@@ -19,8 +19,8 @@ time, and then apply to messages that are already on their way, too.
 A *frame* is one message with its length in front of it. The proxy never damages, repeats or cuts a frame, because TCP
 hides such errors from programs. It needs no special rights.
 
-Programs that are not ours send no frames, and often know only one address for each host. `open_port` is for them. There the
-proxy carries plain bytes: what a link loses or cuts off arrives later, as TCP would send it again.
+Programs that are not ours send no frames, and often know only one address for each host. `open_port` is for them. There
+the proxy carries plain bytes: what a link loses or cuts off arrives later, as TCP would send it again.
 """
 
 from __future__ import annotations
@@ -154,8 +154,8 @@ class HandshakeFrameCounts:
 
 
 class OneWayFrameFlow:
-    """The frames of one connection in one direction. `run` returns when the source has ended the connection and all frames
-    have arrived."""
+    """The frames of one connection in one direction. `run` returns when the source has ended the connection and all
+    frames have arrived."""
 
     def __init__(
         self,
@@ -183,8 +183,8 @@ class OneWayFrameFlow:
         self._moved = trio.Event()
 
     async def run(self) -> None:
-        """Carry frames until the source ends the connection. Raises `trio.BrokenResourceError` if the target ended it, and
-        `FrameError` if the source sends anything but frames."""
+        """Carry frames until the source ends the connection. Raises `trio.BrokenResourceError` if the target ended it,
+        and `FrameError` if the source sends anything but frames."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._deliver)
             with suppress(trio.BrokenResourceError):
@@ -319,9 +319,9 @@ class Proxy:
         return sorted({*self._addresses, *self._routes})
 
     async def join(self, host: str) -> dict[str, str]:
-        """Let a host connect to all others. Returns its routes: a dictionary from the real addresses to the ports for this
-        host. Calling it again returns the same ports, and new ones for hosts that are new. Raises `OSError` if there is
-        no free port."""
+        """Let a host connect to all others. Returns its routes: a dictionary from the real addresses to the ports for
+        this host. Calling it again returns the same ports, and new ones for hosts that are new. Raises `OSError` if
+        there is no free port."""
         routes = self._routes.setdefault(host, {})
         for target, address in self._addresses.items():
             if target != host and address not in routes:

@@ -214,8 +214,9 @@ def serve(
 def _peer_signal_handlers() -> Iterator[None]:
     """Let SIGINT end the process at once, as SIGTERM does, while `_run_until_signal` does not receive them.
 
-    Ignore SIGHUP, unless the process has a terminal that could hang up. Otherwise the signal comes from a hook that means
-    "reload", and systemd would take the peer's death for a clean exit."""
+    Ignore SIGHUP, unless the process has a terminal that could hang up. Otherwise the signal comes from a hook that
+    means "reload", and systemd would take the peer's death for a clean exit.
+    """
     with ExitStack() as undo:
         if end_on_sigint():
             undo.callback(raise_on_sigint)
@@ -333,8 +334,8 @@ def _serve(
 async def _start(
     run: RunPeer, file: Path | None, settings: PeerSettings, *, on_event: EventWriter, stop: trio.Event
 ) -> None:
-    """Take a peer from its directory to serving, and serve until `stop` is set. `file` has its settings, unless they were
-    given as options. Raises `StoreError`, `OSError` and `CannotListen`."""
+    """Take a peer from its directory to serving, and serve until `stop` is set. `file` has its settings, unless they
+    were given as options. Raises `StoreError`, `OSError` and `CannotListen`."""
     import trio
 
     from shardkv.peer.put_back import put_back_rescued_copy
@@ -347,7 +348,8 @@ async def _start(
         with_disk_incarnation,
     )
 
-    # 1. An empty directory may be a lost disk, which knew the peer's votes. So the peer never just makes a new one: with a
+    # 1. An empty directory may be a lost disk, which knew the peer's votes. So the peer never just makes a new one:
+    # with a
     #    settings file the operator decides (`--new`, `peer replace`), and without one the peer's group does.
     if file is not None:
         _require_nonempty_data_directory(settings, file)

@@ -120,8 +120,9 @@ class AcceptedTokens:
 
 
 def transcript(hello: bytes, certificate: bytes) -> bytes:
-    """Return what both proofs cover: the caller's handshake, and the hash of the server's certificate (b"" without one).
-    Both parts have a fixed length. Otherwise an attacker could pass off a piece of one as a piece of the other."""
+    """Return what both proofs cover: the caller's handshake, and the hash of the server's certificate (b"" without
+    one). Both parts have a fixed length. Otherwise an attacker could pass off a piece of one as a piece of the other.
+    """
     return sha256(hello).digest() + sha256(certificate).digest()
 
 

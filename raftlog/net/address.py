@@ -25,7 +25,8 @@ def parse_address(text: str) -> Address:
     # Without a colon, the host is empty too. No host has spaces or control characters, and it is shown in messages.
     if not host or not host.isprintable() or " " in host:
         raise ValueError(f"{text!r:.80} is not host:port")
-    # `int` alone would accept signs, spaces and other scripts' digits, and has an error of its own for very long numbers.
+    # `int` alone would accept signs, spaces and other scripts' digits, and has an error of its own for very long
+    # numbers.
     is_short_number = port.isascii() and port.isdecimal() and len(port) <= 5
     if not (is_short_number and 1 <= int(port) <= 65535):
         raise ValueError(f"{text!r:.80}: the port must be a number in 1..65535")

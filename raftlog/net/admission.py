@@ -70,7 +70,8 @@ class Admission:
             if len(same_token) >= most:
                 return f"there are {len(same_token)} clients with this token, at most {most}", same_token
         if role < Role.ADMIN:
-            # Kept for admins and peers, so that a token can always be removed. The share is small, since clients lose it.
+            # Kept for admins and peers, so that a token can always be removed. The share is small, since clients lose
+            # it.
             places -= places // 16
         if len(clients) >= places:
             return f"there are {len(clients)} clients, at most {places}", clients

@@ -85,7 +85,8 @@ class TooLong(CallFailed):
 
 
 class Untrusted(TurnedAway):
-    """The caller does not accept the server's certificate, and sent nothing. The operator may replace it at any time."""
+    """The caller does not accept the server's certificate, and sent nothing. The operator may replace it at any
+    time."""
 
 
 class Request(Protocol):
@@ -146,9 +147,9 @@ class Transport(Protocol):
     on_broken: Callable[[int], None]
     """Called with the number of another peer when the connection to it breaks, for example because it was killed."""
     on_unreachable: Callable[[int], None]
-    """Called with a peer's number after `on_broken`, for each of the next `MAX_REPORTED_REDIALS` dials that is refused or
-    closed without an answer. It is not called for a peer that answers, even with a rejection, or for a dial that times
-    out."""
+    """Called with a peer's number after `on_broken`, for each of the next `MAX_REPORTED_REDIALS` dials that is refused
+    or closed without an answer. It is not called for a peer that answers, even with a rejection, or for a dial that
+    times out."""
     on_moving: Callable[[int], None]
     """Called with another peer's number whenever part of a long message to or from that peer has arrived."""
 

@@ -170,8 +170,8 @@ class ClientConnection:
         self._counts.waiting_bytes += size + count * REQUEST_OVERHEAD_BYTES
 
     def reply(self, number: int, size: int, arrived_at: float, body: Any) -> None:
-        """Queue the reply to a request of `size` bytes that arrived at the time `arrived_at`. If the reply cannot be sent,
-        the connection is closed, so that the call fails instead of waiting forever."""
+        """Queue the reply to a request of `size` bytes that arrived at the time `arrived_at`. If the reply cannot be
+        sent, the connection is closed, so that the call fails instead of waiting forever."""
         if self._left:
             return
         self.count_requests(-1, -size)

@@ -38,8 +38,8 @@ PROTOCOL_VERSION_RANGE = (5, 6)
 """The lowest and the highest version that this program speaks. Tokens need version 4, and idle groups need version
 5."""
 NO_STALE_DISK_CAMPAIGN_VERSION = 6
-"""A peer that offers this version of the protocol promises that it never campaigns with a disk that its own log shows to be
-replaced (`shardkv.raftlog.incarnations.Sender.yields`). The frames are the same as in version 5."""
+"""A peer that offers this version of the protocol promises that it never campaigns with a disk that its own log shows
+to be replaced (`shardkv.raftlog.incarnations.Sender.yields`). The frames are the same as in version 5."""
 MAX_FRAME_BYTES = 8 << 20
 """The maximum size of a frame, excluding its length prefix. It fits the largest append and the largest page."""
 MAX_HANDSHAKE_BYTES = 512
@@ -278,7 +278,8 @@ def frame(body: bytes) -> bytes:
 
 
 class Deframer:
-    """A buffer that splits a stream into frames. It keeps at most one incomplete frame, and never more than its limit."""
+    """A buffer that splits a stream into frames. It keeps at most one incomplete frame, and never more than its
+    limit."""
 
     def __init__(self, limit_bytes: int = MAX_FRAME_BYTES) -> None:
         self.limit_bytes = limit_bytes

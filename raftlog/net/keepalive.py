@@ -25,9 +25,11 @@ KEEPALIVE_INTERVAL_S = 1.0
 """The keepalive interval: a caller that is sending, or waiting for a reply, hears from the server at least this
 often."""
 MAX_MISSED_KEEPALIVES = 4
-"""The number of consecutive silent `KEEPALIVE_INTERVAL_S` intervals after which a waiting caller closes its connection."""
+"""The number of consecutive silent `KEEPALIVE_INTERVAL_S` intervals after which a waiting caller closes its
+connection."""
 TRANSFER_KEEPALIVE_GAP_S = 0.05
-"""The minimum time between two `KEEPALIVE_TRANSFERRING` keepalives. A frame that arrives within this time causes none."""
+"""The minimum time between two `KEEPALIVE_TRANSFERRING` keepalives. A frame that arrives within this time causes
+none."""
 KEEPALIVE_TIMEOUT_MESSAGE = f"no sign of life for {MAX_MISSED_KEEPALIVES * KEEPALIVE_INTERVAL_S:g} s"
 
 

@@ -48,8 +48,8 @@ class Resolver:
         self._names: dict[str, _CachedLookup] = {}
 
     async def resolve(self, host: str) -> Sequence[str]:
-        """Return the IP addresses of a host. If no lookup has ever found one, raises `ConnectionError` if there is no such
-        host, and `TimeoutError` if the name servers give no answer."""
+        """Return the IP addresses of a host. If no lookup has ever found one, raises `ConnectionError` if there is no
+        such host, and `TimeoutError` if the name servers give no answer."""
         with suppress(OSError, ValueError):
             socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
             return (host,)

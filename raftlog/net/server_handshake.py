@@ -53,8 +53,8 @@ async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, ve
 
 
 async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
-    """Return the next frame of a handshake, or None if the caller closes the connection. The caller must wait for the answer
-    before it sends more."""
+    """Return the next frame of a handshake, or None if the caller closes the connection. The caller must wait for the
+    answer before it sends more."""
     while data := await stream.receive_some(MAX_HANDSHAKE_BYTES):
         if len(data) > 4 + MAX_HANDSHAKE_BYTES or len(bodies := deframer.feed(bytes(data))) > 1:
             raise FrameError("more than a handshake before its answer")

@@ -66,7 +66,8 @@ class ServerLimits:
     arriving_s: float = 60.0
     """How long a request may take to arrive completely."""
     idle_s: float = 600.0
-    """A client that sends nothing for this long, and waits for nothing, is disconnected. Its next call connects again."""
+    """A client that sends nothing for this long, and waits for nothing, is disconnected. Its next call connects
+    again."""
     silence_s: float = 30.0
     """A client or peer that reads nothing for this long is disconnected."""
 

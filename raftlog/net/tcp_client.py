@@ -117,8 +117,9 @@ def abandon_inherited_socket(
 ) -> None:
     """Give up a socket of the parent in a forked process, so that nothing closes its descriptor later.
 
-    The descriptor is replaced by another file. It is not closed, because parent and child share the event queue that it is
-    registered in. If it has none of these local addresses, the program has reused its number, and it is left alone."""
+    The descriptor is replaced by another file. It is not closed, because parent and child share the event queue that it
+    is registered in. If it has none of these local addresses, the program has reused its number, and it is left alone.
+    """
     with suppress(OSError):  # it is closed, or no socket
         if inherited.getsockname() in local_addresses:
             nothing = os.open(os.devnull, os.O_RDWR)
@@ -558,8 +559,8 @@ class TcpRpcClient:
     async def _resolve_for(self, connection: _Connection, host: str) -> Sequence[str]:
         """Look up the host's IP addresses. If that raises, `connection.is_resolving` stays set."""
         connection.is_resolving = True
-        # A call without a gid is about this very peer, so no other can answer it. It waits for the lookup, but only once: a
-        # name that has failed must not delay every question.
+        # A call without a gid is about this very peer, so no other can answer it. It waits for the lookup, but only
+        # once: a name that has failed must not delay every question.
         connection.waits_for_dns = connection.gid is None and not self._resolver.has_failed(host)
         ips = await self._resolver.resolve(host)
         connection.is_resolving = False

@@ -115,8 +115,8 @@ def is_cut(address: Address | str) -> bool:
 
 
 async def wait_out_link_faults(address: Address | str, *, inbound: bool = False) -> None:
-    """Wait as long as a test's faults hold up a message to `address`, or from it if `inbound`: until a cut has ended, and
-    then for the delay of a slow link. Without a fault, this returns without yielding to other tasks."""
+    """Wait as long as a test's faults hold up a message to `address`, or from it if `inbound`: until a cut has ended,
+    and then for the delay of a slow link. Without a fault, this returns without yielding to other tasks."""
     while (delay_s := link_delay_s(address, inbound=inbound)) == inf:
         await trio.sleep(LINK_CUT_POLL_S)
     if delay_s:
@@ -129,7 +129,8 @@ async def dial(
     """Connect and do the handshake. Returns the connection and the server's answer. With a token, both sides have
     proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`.
 
-    `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_TIMEOUT_S`, too."""
+    `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_TIMEOUT_S`, too.
+    """
     if token is not None and token.second:
         # The cluster's secret is changing, and the server may know only one of the two.
         try:

@@ -244,8 +244,8 @@ class TcpServer:
             self.flush()
 
     def notify_still_working(self, keepalive: bytes = KEEPALIVE_WORKING) -> None:
-        """Tell the clients that wait that the server is working on their requests. Otherwise they would time out and send
-        them again, which takes even longer."""
+        """Tell the clients that wait that the server is working on their requests. Otherwise they would time out and
+        send them again, which takes even longer."""
         now = trio.current_time()
         if now >= self._next_working_keepalive_at:
             self._next_working_keepalive_at = now + WORKING_KEEPALIVE_GAP_S
@@ -374,8 +374,8 @@ class TcpServer:
             await self._serve_client(stream, deframer, who, hello, role, sink)
 
     def _answer_handshake(self, hello: Hello, role: Role) -> tuple[HandshakeStatus, str]:
-        """Return the answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns nothing
-        about this server."""
+        """Return the answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns
+        nothing about this server."""
         if role is Role.NOBODY:
             return HandshakeStatus.DENIED, UNKNOWN_TOKEN_MESSAGE if hello.token else NO_TOKEN_MESSAGE
         is_peer = hello.kind is ConnectionKind.PEER
@@ -438,8 +438,8 @@ class TcpServer:
                     raise FrameError(reason)
                 takes_replies = not self._refusal(_sender_from_hello(hello), False)
             if not takes_replies:
-                # An uncommitted entry replaces the sender's disk. Its votes and acknowledgements no longer count, but that
-                # entry may still be overwritten, so its requests pass (`shardkv.raftlog.incarnations`).
+                # An uncommitted entry replaces the sender's disk. Its votes and acknowledgements no longer count, but
+                # that entry may still be overwritten, so its requests pass (`shardkv.raftlog.incarnations`).
                 batch = [envelope for envelope in batch if isinstance(envelope.message, PeerRequest)]
             if batch:  # an empty one would cost the node a turn for nothing
                 self._dispatch_batch(self._envelopes, batch)
@@ -536,8 +536,8 @@ class TcpServer:
             try:
                 batch, more = next(batches)
             except Exception as error:  # tidy: it is not known which requests are lost, so the connection ends
-                # Bad bytes are the client's fault. Anything else is our bug, which ends the server unless `on_bug` takes
-                # it.
+                # Bad bytes are the client's fault. Anything else is our bug, which ends the server unless `on_bug`
+                # takes it.
                 if isinstance(error, CodecError):
                     client.cut(str(error))
                 elif self.on_bug is not None:

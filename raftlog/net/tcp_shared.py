@@ -46,8 +46,8 @@ Peer = tuple[str, int | None]
 
 
 class BorrowedConnectionCall:
-    """A call that a thread makes on a borrowed connection, outside the loop. `shared` is set just before the thread tries
-    to take that connection."""
+    """A call that a thread makes on a borrowed connection, outside the loop. `shared` is set just before the thread
+    tries to take that connection."""
 
     __slots__ = ("answered", "began", "body", "number", "peer", "request", "sent", "shared", "until", "wait_s")
 
@@ -95,8 +95,8 @@ class SharedConnection:
     """An open connection that the loop and other threads take turns holding. The holder is a caller, or `rpc` for the
     loop. `pending_calls` are the direct calls that have no reply yet.
 
-    Invariant: unless the loop is the holder, `connection` has no calls. While there is no holder, `pending_calls` is empty
-    too.
+    Invariant: unless the loop is the holder, `connection` has no calls. While there is no holder, `pending_calls` is
+    empty too.
     """
 
     def __init__(self, rpc: SharedRpcClient, connection: _Connection, stream: Stream) -> None:
@@ -238,8 +238,8 @@ class SharedConnection:
                 del self.holder[None]
 
     async def keep_sending(self) -> None:
-        """Send the loop's requests and the leftover bytes in `unsent_bytes` whenever the loop holds the connection, until
-        cancelled."""
+        """Send the loop's requests and the leftover bytes in `unsent_bytes` whenever the loop holds the connection,
+        until cancelled."""
         while True:
             self.connection.wake = trio.Event()
             if self.is_held_by(self.rpc):
@@ -338,8 +338,8 @@ class SharedRpcClient(TcpRpcClient):
     # --- in the loop -------------------------------------------------------------------------------------------------
 
     def _connection_to(self, address: str, gid: int | None) -> _Connection:
-        """Choose a connection for the loop: the one that is never lent, or one that the loop holds already, or a free one,
-        or a new one."""
+        """Choose a connection for the loop: the one that is never lent, or one that the loop holds already, or a free
+        one, or a new one."""
         peer = address, gid
         shared_connections = self.shared_connections.get(peer, ())
         newest = self._connections.get(peer)

@@ -1,7 +1,7 @@
 """A peer's TCP connections to the other peers of its group, over which it sends Raft messages: `TcpTransport`.
 
-The messages of one `send` leave in one write per connection. Sending never blocks: a message that cannot be sent soon is
-dropped, and Raft sends it again. `tcp_server` receives the messages.
+The messages of one `send` leave in one write per connection. Sending never blocks: a message that cannot be sent soon
+is dropped, and Raft sends it again. `tcp_server` receives the messages.
 """
 
 from __future__ import annotations

@@ -206,10 +206,11 @@ class _LoadedCertificate(NamedTuple):
 
 
 class Certificate:
-    """A server's certificate, from PEM files. Without `key`, the key is in the file `cert`. With `ca`, the certificate must
-    be one that callers with this authority accept. Raises `ValueError`.
+    """A server's certificate, from PEM files. Without `key`, the key is in the file `cert`. With `ca`, the certificate
+    must be one that callers with this authority accept. Raises `ValueError`.
 
-    If the files change, new connections use the new ones. If those cannot be used, the old certificate stays."""
+    If the files change, new connections use the new ones. If those cannot be used, the old certificate stays.
+    """
 
     def __init__(self, cert: Path, key: Path | None = None, ca: Path | None = None) -> None:
         paths = [path for path in (cert, key, ca) if path is not None]
@@ -243,7 +244,8 @@ class Certificate:
         return ""
 
     def status(self) -> dict[str, Any]:
-        """Return when the certificate or an authority first expires, in unix seconds, and why newer files are not used."""
+        """Return when the certificate or an authority first expires, in unix seconds, and why newer files are not
+        used."""
         served = self._served.current()
         return {"expires_s": served.expires_s, "file": served.file, "problem": self.problem}
 
@@ -399,8 +401,8 @@ def caller_context(ca: Path | None) -> ssl.SSLContext:
 
 
 def sni_name_for_token(token: bytes) -> str:
-    """Return the name by which a caller asks for the server (SNI). It has the id of the caller's token, so the server knows
-    whose handshake this is before it works on it. Everybody on the way can read it."""
+    """Return the name by which a caller asks for the server (SNI). It has the id of the caller's token, so the server
+    knows whose handshake this is before it works on it. Everybody on the way can read it."""
     return f"{token.hex()}.shardkv"
 
 

@@ -256,7 +256,8 @@ class Client(ClientCore):
         return bool((await self.txn(txn.expire(key, ttl), deadline_s=deadline_s)).results[0])
 
     async def ttl(self, key: str | bytes, *, deadline_s: float | None = _USE_CLIENT_DEADLINE) -> float | None:
-        """Return how many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
+        """Return how many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is
+        missing."""
         raw = key_bytes(key)
         reply = await self._run_read(Method.TTL, [raw], raw, deadline_s)
         left_ms = decode_read_reply(reply, ttl_ms_of)
@@ -269,11 +270,11 @@ class Client(ClientCore):
         otherwise: Iterable[Step] = (),
         deadline_s: float | None = _USE_CLIENT_DEADLINE,
     ) -> TxnResult:
-        """Do all steps at once, or none. `shardkv.txn` makes them. With `when`, only if all these checks hold; if not, do
-        the steps in `otherwise`. The result is true if the checks held.
+        """Do all steps at once, or none. `shardkv.txn` makes them. With `when`, only if all these checks hold; if not,
+        do the steps in `otherwise`. The result is true if the checks held.
 
-        All keys must be in one shard, otherwise this raises `SeveralShards`. Raises `NotANumber` if a step adds to a value
-        that is not a number, `Unavailable` if nothing was written, and `Maybe` if the outcome is unknown.
+        All keys must be in one shard, otherwise this raises `SeveralShards`. Raises `NotANumber` if a step adds to a
+        value that is not a number, `Unavailable` if nothing was written, and `Maybe` if the outcome is unknown.
         """
         command = build_transact_command(when, steps, otherwise)
         if not (command.checks or command.steps or command.otherwise):
@@ -292,8 +293,9 @@ class Client(ClientCore):
     ) -> dict[K, Versioned | KvError]:
         """Read many keys. For each key, returns its value and version, or the `KvError` that `get` would raise.
 
-        Other clients may write between the reads. Many keys share a request, and each request has its own deadline, which
-        starts when it is sent. If a group answers nothing for that long, its remaining keys get `Unavailable` at once.
+        Other clients may write between the reads. Many keys share a request, and each request has its own deadline,
+        which starts when it is sent. If a group answers nothing for that long, its remaining keys get `Unavailable` at
+        once.
         """
         if isinstance(keys, str | bytes):
             raise TypeError(f"get_many needs a list of keys, not the one key {keys!r:.60}")
@@ -312,8 +314,9 @@ class Client(ClientCore):
         `put` would raise. Some keys may be written and others not. `ttl` is as in `put`, and the deadlines are as in
         `get_many`.
 
-        With `check=True` it returns only if all keys were written. Otherwise it raises `Unavailable` or `Refused` if none
-        was, and `Maybe` if some were or may have been. Without `check`, a failure logs one warning to the logger `shardkv`.
+        With `check=True` it returns only if all keys were written. Otherwise it raises `Unavailable` or `Refused` if
+        none was, and `Maybe` if some were or may have been. Without `check`, a failure logs one warning to the logger
+        `shardkv`.
         """
         lasts_ms = ttl_ms(ttl)
         if type(values) is not dict and hasattr(values, "items"):  # it may be no mapping, such as a Series of pandas
@@ -326,8 +329,8 @@ class Client(ClientCore):
     async def delete_many(
         self, keys: Iterable[K], *, check: bool = False, deadline_s: float | None = _USE_CLIENT_DEADLINE
     ) -> dict[K, int | KvError]:
-        """Delete many keys, in batches. For each key, returns the version that it had, 0 if it was missing, or a `KvError`.
-        Some keys may be deleted and others not. `check` and the deadlines are as in `put_many`."""
+        """Delete many keys, in batches. For each key, returns the version that it had, 0 if it was missing, or a
+        `KvError`. Some keys may be deleted and others not. `check` and the deadlines are as in `put_many`."""
         if isinstance(keys, str | bytes):
             raise TypeError(f"delete_many needs a list of keys, not the one key {keys!r:.60}")
         wanted = {key: key_bytes(key) for key in keys}
@@ -363,9 +366,10 @@ class Client(ClientCore):
     def lock(self, name: str | bytes, ttl: float | timedelta, *, deadline_s: float | None = None) -> Lock:
         """Return a lock that only one client holds at a time: `async with kv.lock("nightly", ttl=30) as lock`.
 
-        It renews itself. If this client ends without releasing it, it is free after `ttl` seconds. Entering the block waits
-        until the lock is free, by default without a deadline. At the deadline it raises `LockHeld` if somebody else has the
-        lock, and a plain `Unavailable` if the servers do not answer. A deadline of 0 tries once."""
+        It renews itself. If this client ends without releasing it, it is free after `ttl` seconds. Entering the block
+        waits until the lock is free, by default without a deadline. At the deadline it raises `LockHeld` if somebody
+        else has the lock, and a plain `Unavailable` if the servers do not answer. A deadline of 0 tries once.
+        """
         return Lock(self, name, ttl, deadline_s)
 
     def watch(self, key: str | bytes | None = None, *, prefix: str | bytes | None = None, after: str = "") -> Watch:
@@ -430,7 +434,8 @@ def make_client(
     sessions: bool = True,
     resend: bool = False,
 ) -> Client:
-    """Create a client over any network. `controllers` are the addresses of some controllers. For the rest see `Options`."""
+    """Create a client over any network. `controllers` are the addresses of some controllers. For the rest see
+    `Options`."""
     router = make_router(rpc, controllers, rng)
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
 

@@ -78,8 +78,8 @@ class AsyncioDriver:
         return calls[0].future if len(calls) == 1 else _wait_for_all(calls)
 
     def _flush(self) -> None:
-        """Send the queued calls, in one write for each peer. A call that is woken without a reply goes on in the client's
-        loop."""
+        """Send the queued calls, in one write for each peer. A call that is woken without a reply goes on in the
+        client's loop."""
         calls, self._queue = self._queue, []
         has_write, self._has_write = self._has_write, False
         now = self.now()  # the wait for a reply begins here: the loop may have been blocked since the call was made
@@ -108,8 +108,8 @@ class AsyncioDriver:
                     first_deadline = call.until
             self._wake_at(min(now + shortest_wait_s, first_deadline))
             shared.send(peer_calls)
-            # The connection has ended (`why`), or the socket has not taken all bytes (`unsent_bytes`). Only the client's loop
-            # connects again, or waits until it can send.
+            # The connection has ended (`why`), or the socket has not taken all bytes (`unsent_bytes`). Only the
+            # client's loop connects again, or waits until it can send.
             if shared.why or shared.unsent_bytes:
                 self._return_connection(shared)
                 self._wake(peer_calls)

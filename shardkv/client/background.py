@@ -1,7 +1,7 @@
 """Opens, runs and closes a client for asyncio or plain threads, all in the shared background `loop`.
 
-Only the first attempt of a request is made outside Trio (`first_attempt`). `BackgroundCallRunner` runs the rest of a client's
-work in the loop, and returns the result or the exception to the caller's thread.
+Only the first attempt of a request is made outside Trio (`first_attempt`). `BackgroundCallRunner` runs the rest of a
+client's work in the loop, and returns the result or the exception to the caller's thread.
 
 **The rule**: callers only post requests to the loop, and wait for answers. So a caller that is paused or interrupted
 leaves nothing half done.
@@ -34,8 +34,8 @@ _Work = Callable[[], Awaitable[Any]]
 
 
 class Runner(Protocol):
-    """A function that runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio or in
-    a thread."""
+    """A function that runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio
+    or in a thread."""
 
     def __call__(self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
 
@@ -78,11 +78,11 @@ async def no_op() -> None:
 
 
 class BackgroundCallRunner:
-    """The runner of the calls of one client. The first call opens its network. If that fails, the calls that wait get the
-    error, and the next one tries again.
+    """The runner of the calls of one client. The first call opens its network. If that fails, the calls that wait get
+    the error, and the next one tries again.
 
-    A task of the loop, or a function that is given to `soon`, never raises. An exception there would end the loop, and with
-    it all clients of the process.
+    A task of the loop, or a function that is given to `soon`, never raises. An exception there would end the loop, and
+    with it all clients of the process.
     """
 
     def __init__(self, network: AbstractAsyncContextManager[Any], before_close: _Work) -> None:
@@ -157,7 +157,8 @@ class BackgroundCallRunner:
             raise
 
     async def run_blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
-        """Run `work` in the loop, as the `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the work."""
+        """Run `work` in the loop, as the `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the
+        work."""
         self._check_process()
         if loop.is_loop_thread():
             raise RuntimeError("a finalizer or a log handler cannot wait for a call in the thread of shardkv")

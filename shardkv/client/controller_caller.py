@@ -9,9 +9,9 @@ given address turns out to be a peer of a shard group, the controllers that it n
 Only the new ones know better. So peers and clients ask all (`ask_all`), and the highest epoch wins. A controller that
 does not lead adds its epoch to NOT_LEADER, so one new controller is enough to outweigh the old ones.
 
-A leader that is in contact with all its members ends its reply to STANDING with the `hash_addresses` their addresses. If
-these are exactly the addresses that a peer knows, no new controller is at any of them, so `poll` asks only the leader
-until its reply changes.
+A leader that is in contact with all its members ends its reply to STANDING with the `hash_addresses` their addresses.
+If these are exactly the addresses that a peer knows, no new controller is at any of them, so `poll` asks only the
+leader until its reply changes.
 """
 
 from __future__ import annotations
@@ -53,11 +53,13 @@ PEERS_IN_FIRST_SEARCH = 64
 """How many peers the first search asks if no controller from the cluster's file has answered. Most addresses in that
 file may be out of date."""
 ASK_ALL_TIMEOUT_S = 1.0
-"""How long `ask_all` waits for a controller that neither answers nor refuses the connection. It may be the only new one."""
+"""How long `ask_all` waits for a controller that neither answers nor refuses the connection. It may be the only new
+one."""
 ASK_ALL_RETRY_S = 0.2
 """The pause before `ask_all` asks a silent controller again, in case the request was lost. It doubles each time."""
 ASK_LEADER_ALONE_TIMEOUT_S = 0.05
-"""How much of `ASK_ALL_TIMEOUT_S` a `poll` waits for the leader alone. Over slower links it always asks all controllers."""
+"""How much of `ASK_ALL_TIMEOUT_S` a `poll` waits for the leader alone. Over slower links it always asks all
+controllers."""
 ONLY_OLD_CONTROLLERS_REASON = "only those from before the last `shardkv ctrl rebuild` have a leader"
 
 ReplyEpochAndConfigNumReader = Callable[[list[Any]], tuple[int, int]]
@@ -136,7 +138,8 @@ class ControllerCaller(GroupCaller):
                 self._has_chosen = False  # so that the next `choose` asks them again
             self._search_controllers()
             self._explain_failures(may_take_any_time=late_s is not None)
-            # At these addresses a peer of another group has answered. If it is of a shard group, it can name the controllers.
+            # At these addresses a peer of another group has answered. If it is of a shard group, it can name the
+            # controllers.
             while self.wrong_servers:
                 address, _ = self.wrong_servers.popitem()
                 await self._follow_referral(address)
@@ -184,8 +187,9 @@ class ControllerCaller(GroupCaller):
     async def ask_all(
         self, method: int, args: list[Any], age_of: ReplyEpochAndConfigNumReader, wait_s: float = ASK_ALL_TIMEOUT_S
     ) -> list[Any] | None:
-        """Ask all controllers at once, and the leaders that they name, until each has answered or failed, or for `wait_s`.
-        Returns the newest OK reply, whose sender gets the next calls. None if there is none of the highest epoch."""
+        """Ask all controllers at once, and the leaders that they name, until each has answered or failed, or for
+        `wait_s`. Returns the newest OK reply, whose sender gets the next calls. None if there is none of the highest
+        epoch."""
         asking = _BroadcastQuery(self.rpc, method, args, age_of, self._follow_referral)
         with trio.move_on_after(wait_s):
             await asking.run((*self.addresses, *self._unheard))
@@ -281,7 +285,8 @@ class ControllerCaller(GroupCaller):
         """Find the newest controllers, unless that was done. Call it before a request that old ones would answer, too.
 
         Raises `Unavailable` if new ones answer, but have no leader until the deadline."""
-        # Such a caller has no router that keeps the addresses fresh, so `attempt` must ask for them as often as one would.
+        # Such a caller has no router that keeps the addresses fresh, so `attempt` must ask for them as often as one
+        # would.
         self._old_s = ROUTING_REFRESH_INTERVAL_S
         # One address may lead to both old and new controllers: it may be a shard group's peer (`_is_unsure`), or other
         # `peers` can be asked.
@@ -293,7 +298,8 @@ class ControllerCaller(GroupCaller):
         with trio.move_on_after(limit_s) as scope:
             # Half, so that one silent controller does not use up a short deadline.
             routing = await self.refresh_routing(min(ASK_ALL_TIMEOUT_S, limit_s / 2))
-            # An epoch above 0 shows a rebuild. With no sign of old controllers, the request itself can wait for a leader.
+            # An epoch above 0 shows a rebuild. With no sign of old controllers, the request itself can wait for a
+            # leader.
             if routing is None and (self.epoch or may_find_others):
                 await self.first_routing(ASK_ALL_TIMEOUT_S)
         # In the same case, going on without a choice could send the request to old controllers.
@@ -341,8 +347,8 @@ class ControllerCaller(GroupCaller):
         timeout_s = 2 * ASK_ALL_TIMEOUT_S if gid is None else ATTEMPT_TIMEOUT_S
         try:
             body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
-            # A peer with an empty directory answers NOT_LEADER for its group, but names the controllers in a call without a
-            # group. It has no stored addresses, so its own replace none.
+            # A peer with an empty directory answers NOT_LEADER for its group, but names the controllers in a call
+            # without a group. It has no stored addresses, so its own replace none.
             if gid is not None and code_in(body) is Code.NOT_LEADER:
                 return await self._learn_addresses(None, address, replace=False)
             reported = controllers_in(body)

@@ -206,15 +206,15 @@ class ClientCore:
                 write.may_stall = False  # the loop has it now, so other writes may wait for it
                 while True:
                     group = await finder.group() if begun is None else begun.group
-                    # A crowded group has so many attempts in progress that more would only time out. Urgent writes, such
-                    # as a lock's renewal, skip the line. A `begun` one is sent already.
+                    # A crowded group has so many attempts in progress that more would only time out. Urgent writes,
+                    # such as a lock's renewal, skip the line. A `begun` one is sent already.
                     if group.is_crowded and not self._is_urgent and begun is None:
                         # A write with a place in a session has its own line, since a lock may wait for that place.
                         await group.wait_turn(in_session=write.session is not None)
                     reply = await write.attempt(group, begun)
                     begun = None
-                    # No leader has answered, or the shard has moved: the finder prepares the next attempt. If that could
-                    # apply the write twice, `attempt` has raised `Maybe` instead.
+                    # No leader has answered, or the shard has moved: the finder prepares the next attempt. If that
+                    # could apply the write twice, `attempt` has raised `Maybe` instead.
                     if reply is None:
                         await finder.pause_after_silence(group)
                     elif reply.code is Code.WRONG_GROUP:

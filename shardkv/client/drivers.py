@@ -26,7 +26,8 @@ arrived."""
 
 
 class Call(Protocol):
-    """One request on an open connection. If it is `answered`, `body` is the reply. If it was `sent`, that was at `began`."""
+    """One request on an open connection. If it is `answered`, `body` is the reply. If it was `sent`, that was at
+    `began`."""
 
     sent: bool
     answered: bool
@@ -34,7 +35,8 @@ class Call(Protocol):
     began: float
 
     def prepare(self, method: int, args: list[Any], wait_s: float, until: float) -> int:
-        """Set what to send, how long to wait for the reply, and when the deadline is. Returns the length of the request."""
+        """Set what to send, how long to wait for the reply, and when the deadline is. Returns the length of the
+        request."""
         ...
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
@@ -153,7 +155,8 @@ class ThreadDriver:
         self._rpc.soon(call)
 
     def send_and_wait(self, calls: Sequence[_ThreadCall], has_write: bool) -> Awaitable[object]:
-        """See `Driver.send_and_wait`. It blocks the thread. The first call to a peer is the holder of the connection."""
+        """See `Driver.send_and_wait`. It blocks the thread. The first call to a peer is the holder of the
+        connection."""
         by_peer: dict[Peer, list[_ThreadCall]] = {}
         for call in calls:
             by_peer.setdefault(call.peer, []).append(call)

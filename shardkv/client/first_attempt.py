@@ -82,8 +82,8 @@ class Retrier(Protocol):
 
 
 class Request(Generic[T]):
-    """A read or a write whose deadline is `limit` seconds after it `began`. If it `is_over` after its first attempt, it has a
-    `result`. Otherwise it must `complete` in the client's loop."""
+    """A read or a write whose deadline is `limit` seconds after it `began`. If it `is_over` after its first attempt, it
+    has a `result`. Otherwise it must `complete` in the client's loop."""
 
     __slots__ = (
         "_begun",
@@ -318,7 +318,8 @@ class FirstAttempts:
         try:
             for request, size in zip(requests, sizes, strict=True):
                 in_flight = request._in_flight = self.client._in_flight[request._group.gid]
-                # Not ready if too many bytes are on their way to the group, a read is too long, or a write's session is full.
+                # Not ready if too many bytes are on their way to the group, a read is too long, or a write's session is
+                # full.
                 is_ready = in_flight.try_enter_from_thread(request, size) and request.prepare()
                 if not is_ready:
                     _give_up_all(requests)  # nothing is sent yet: free the places that the earlier ones have taken

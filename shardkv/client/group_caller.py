@@ -40,13 +40,15 @@ slow group can commit them, the group stays slow."""
 BACKOFF_RANGE_S = (0.01, 0.2)
 """The shortest and the longest pause after all peers were asked and none of them leads."""
 BACKOFF_FACTOR = 1.2
-"""How much longer each pause is than the last. So a new leader is found at most a fifth of the election's time later."""
+"""How much longer each pause is than the last. So a new leader is found at most a fifth of the election's time
+later."""
 BUSY_LEADER_PAUSE_S = 0.1
 """The longest pause before a busy leader is asked again."""
 INITIAL_RESEND_DELAY_S = 0.1
 """The time after which a reply counts as late, until the first round trip has been measured."""
 MIN_RESEND_DELAY_S = 0.05
-"""No reply is late before this time. A healthy peer may be busy, or wait for its disk, for some tens of milliseconds."""
+"""No reply is late before this time. A healthy peer may be busy, or wait for its disk, for some tens of
+milliseconds."""
 MAX_RESENT_REQUEST_BYTES = 64 << 10
 """A larger request is not repeated during an attempt: it may take long only because it is large."""
 MAX_RESEND_BUDGET = 64.0
@@ -117,8 +119,8 @@ class RttEstimator:
 
     @property
     def late_s(self) -> float:
-        """The time after which a reply is late: four deviations above the smoothed time, but at least 1.5 times the smoothed
-        time."""
+        """The time after which a reply is late: four deviations above the smoothed time, but at least 1.5 times the
+        smoothed time."""
         if not self.smoothed_s:
             return INITIAL_RESEND_DELAY_S
         return max(self.smoothed_s + max(4 * self.deviation_s, self.smoothed_s / 2), MIN_RESEND_DELAY_S)
@@ -309,8 +311,8 @@ class GroupCaller:
             waited_s = trio.current_time() - began
             if attempt is None:  # cancelled
                 self.record_cancelled(server, began, waited_s)
-            # A wait in vain earns a repeat. Otherwise a client that has used all its repeats could only wait. It must be as
-            # long as a whole attempt (but for rounding), or calls with short deadlines would undo the limit.
+            # A wait in vain earns a repeat. Otherwise a client that has used all its repeats could only wait. It must
+            # be as long as a whole attempt (but for rounding), or calls with short deadlines would undo the limit.
             waited_in_vain = attempt is None or attempt.timed_out
             if waited_in_vain and waited_s > ATTEMPT_TIMEOUT_S - 1e-6:
                 self._repeats = min(self._repeats + 1, MAX_RESEND_BUDGET)
@@ -392,7 +394,8 @@ class GroupCaller:
             self._turned_away.pop(server, None)
         except ReplyPending:  # only late, not failed: `_attempt_with_repeats` goes on waiting
             raise
-        # The request is longer than the server allows, and was not sent. Another attempt would not help, so this is final.
+        # The request is longer than the server allows, and was not sent. Another attempt would not help, so this is
+        # final.
         except TooLong as failed:
             return AttemptOutcome([int(Code.REFUSED), str(failed)], uncertain=False, why="")
         except CallFailed as failed:
@@ -643,8 +646,8 @@ class _RepeatedRequest:
                             repeat_at = inf
                             continue
                         return replace(attempt, uncertain=uncertain or self._out > 0)
-                # The failure may have changed the likely leader. Ask that peer at once, unless the attempt's time is over,
-                # or its reply to the last request is not late yet.
+                # The failure may have changed the likely leader. Ask that peer at once, unless the attempt's time is
+                # over, or its reply to the last request is not late yet.
                 leader_asked_at = self._sent.get(caller.likely_leader, -inf)
                 if not attempt.timed_out and trio.current_time() - leader_asked_at > request.late_s:
                     self._send(nursery, caller.likely_leader)

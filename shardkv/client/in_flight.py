@@ -19,8 +19,8 @@ MAX_REQUESTS_IN_FLIGHT = 64
 """How many requests of one `get_many` or `put_many` are on their way to a group at the same time."""
 MAX_BYTES_IN_FLIGHT = 4 << 20
 """How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group, if the
-link is fast enough (`Window`). A further call waits, and its deadline starts only when it is sent. The size of a value that
-is still to be read is estimated from earlier ones."""
+link is fast enough (`Window`). A further call waits, and its deadline starts only when it is sent. The size of a value
+that is still to be read is estimated from earlier ones."""
 
 A = TypeVar("A")
 T = TypeVar("T")

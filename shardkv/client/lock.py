@@ -98,9 +98,11 @@ class LockClient(Protocol):
 
 
 class Lock:
-    """A lock by name. Use it as `async with kv.lock("nightly", ttl=30) as lock`. It is released at the end of the block.
+    """A lock by name. Use it as `async with kv.lock("nightly", ttl=30) as lock`. It is released at the end of the
+    block.
 
-    If the lock is lost, the block is cancelled and raises `LockLost`. Tasks that share this object exclude each other, too.
+    If the lock is lost, the block is cancelled and raises `LockLost`. Tasks that share this object exclude each other,
+    too.
     """
 
     def __init__(self, client: LockClient, name: str | bytes, ttl: float | timedelta, deadline_s: float | None) -> None:
@@ -125,8 +127,8 @@ class Lock:
 
     @property
     def held(self) -> Check:
-        """The check for `txn(when=[lock.held])`: this client still holds the lock. Raises `LockLost` if it knows that it does
-        not."""
+        """The check for `txn(when=[lock.held])`: this client still holds the lock. Raises `LockLost` if it knows that
+        it does not."""
         token = self.token  # first, because 0 would check that the key is missing
         if self.lost or not token:
             raise LockLost(f"the lock {self._key!r:.60} is not held")
@@ -140,14 +142,15 @@ class Lock:
     async def acquire(self) -> None:
         """Wait for the lock. At the deadline, raises `LockHeld` if somebody else has it, and otherwise `Unavailable`.
 
-        If the lock is lost, the next `acquire` does not wait for a `release`. From then on `lost`, `token` and `release`
-        are about the new holder. So tasks that call `acquire` need an object each; only `async with` can share one.
+        If the lock is lost, the next `acquire` does not wait for a `release`. From then on `lost`, `token` and
+        `release` are about the new holder. So tasks that call `acquire` need an object each; only `async with` can
+        share one.
         """
         await self._enter(in_block=False)
 
     async def release(self) -> None:
-        """Give the lock back. If the servers cannot be reached, it expires by itself. If the caller is cancelled, this is
-        done all the same."""
+        """Give the lock back. If the servers cannot be reached, it expires by itself. If the caller is cancelled, this
+        is done all the same."""
         if (hold := self._hold) is not None:
             await self._leave(hold, with_turn=not hold.in_block)
 
@@ -253,7 +256,8 @@ class ActiveHolds(set["_Hold"]):
 
 
 class _QueuePosition:
-    """A waiter's place in the leader's queue. `value` is what it will write into the key. It runs in the client's loop."""
+    """A waiter's place in the leader's queue. `value` is what it will write into the key. It runs in the client's
+    loop."""
 
     def __init__(self, client: LockClient, key: bytes, value: bytes, give_up_at: float = inf) -> None:
         self._client = client
@@ -476,8 +480,8 @@ class _Hold:
                 token: (
                     int | None
                 ) = await self._try_acquire()  # 0: somebody else has the lock. None, below: the try has failed
-                # The lock's time counts from `asked`. If the answer took more than half of it, a renewal that is as slow
-                # would come too late, so renew before the block begins.
+                # The lock's time counts from `asked`. If the answer took more than half of it, a renewal that is as
+                # slow would come too late, so renew before the block begins.
                 if token and asked.age_s() > self._sure_s / 2:
                     asked = _now()
                     if not await self._extend_ttl(token):

@@ -1,8 +1,8 @@
 """The Trio loop that the clients of a process share outside Trio, in a thread of its own.
 
-**The rule**: a program's thread holds no lock here. It can be paused between any two lines, by a signal handler, a debugger
-or a finalizer, and these may make calls themselves. `TrioToken.run_sync_soon` holds a lock, so such threads use a
-`LoopInbox`.
+**The rule**: a program's thread holds no lock here. It can be paused between any two lines, by a signal handler, a
+debugger or a finalizer, and these may make calls themselves. `TrioToken.run_sync_soon` holds a lock, so such threads
+use a `LoopInbox`.
 """
 
 from __future__ import annotations
@@ -130,8 +130,9 @@ class BackgroundLoop:
     def started(self) -> LoopInbox:
         """Start the loop unless it runs, and return its inbox.
 
-        Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the same
-        time start a thread each, and all but one of these end at once. So none of them waits for another."""
+        Raises `OSError` or `RuntimeError` if the loop cannot start; the next call tries again. Callers that come at the
+        same time start a thread each, and all but one of these end at once. So none of them waits for another.
+        """
         if not self._inbox():
             _refuse_if_exiting_or_gevent()
             failures: SimpleQueue[BaseException | None] = SimpleQueue()

@@ -1,16 +1,17 @@
 """`get_many`, `put_many` and `delete_many`: many keys in one request, and a result or an error for each.
 
-The keys are divided into *batches*. A batch of gets is a GET_MANY to one group. A batch of writes is a transaction in one
-shard, so it takes effect once, like any write. Peers of all levels know both. A batch of one key is a plain get or put.
+The keys are divided into *batches*. A batch of gets is a GET_MANY to one group. A batch of writes is a transaction in
+one shard, so it takes effect once, like any write. Peers of all levels know both. A batch of one key is a plain get or
+put.
 
-Each group has its own tasks, so a silent one holds up no other. If all batches can leave at once, the caller makes their
-first attempts itself (`first_attempt`).
+Each group has its own tasks, so a silent one holds up no other. If all batches can leave at once, the caller makes
+their first attempts itself (`first_attempt`).
 
 **The rules**:
 
 * A key gets the error that it would get alone. So a batch that is refused, which had no effect, is sent again in parts.
-* Each request has the whole deadline. If a shard or a group answers nothing for that long, its remaining keys are not sent.
-  Otherwise a large call to a cluster that is down would wait for one deadline after another.
+* Each request has the whole deadline. If a shard or a group answers nothing for that long, its remaining keys are not
+  sent. Otherwise a large call to a cluster that is down would wait for one deadline after another.
 """
 
 from __future__ import annotations
@@ -522,7 +523,8 @@ class _BatchedGets(_BatchedCall[Versioned | None]):
         return [*self._split_keys(postponed, keys_per_reply), *self._split_by_shard(elsewhere)]
 
     def _record_error(self, batch: _Batch, error: KvError) -> list[_Batch]:
-        """Fail only the keys of the silent group: the client may have learned meanwhile that some shards are elsewhere."""
+        """Fail only the keys of the silent group: the client may have learned meanwhile that some shards are
+        elsewhere."""
         if isinstance(error, Refused):
             return super()._record_error(batch, error)
         gid, left = self._owner(batch.shard), []

@@ -39,9 +39,9 @@ class Options(TypedDict, total=False):
     is the variable SHARDKV_TOKEN, or the operator's token in the cluster's directory. That directory is `where`,
     SHARDKV_DIR or `shardkv-data`."""
     ca: str | os.PathLike[str] | None
-    """A file with the certificate authority of the cluster. On encrypted connections the client then accepts only servers
-    whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's directory.
-    With "" the client accepts any certificate."""
+    """A file with the certificate authority of the cluster. On encrypted connections the client then accepts only
+    servers whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's
+    directory. With "" the client accepts any certificate."""
     cluster: bytes
     """The cluster's id. The client then refuses to talk to any other cluster that listens at the same addresses."""
     sessions: bool
@@ -111,7 +111,8 @@ def _default_ca(folder: Path) -> str | Path:
 
 
 def _resolve_cluster(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
-    """Return the controllers' addresses and the options, completed from the cluster's directory. Raises `ValueError`."""
+    """Return the controllers' addresses and the options, completed from the cluster's directory. Raises
+    `ValueError`."""
     if unknown := sorted(options.keys() - Options.__annotations__.keys()):
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None

@@ -80,8 +80,9 @@ class Presence(Generic[C]):
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Leave the closing to a `_Closer`.
 
-        In a cycle of garbage, other finalizers may run after this one, and use the client. A new object is no part of that
-        garbage, so it lives until they all have run. At the exit, the loop has ended, and globals may be gone."""
+        In a cycle of garbage, other finalizers may run after this one, and use the client. A new object is no part of
+        that garbage, so it lives until they all have run. At the exit, the loop has ended, and globals may be gone.
+        """
         if not is_finalizing() and vars(self).get("_by_process") and not self.is_kept:
             self._last = _Closer([present.background for present in self._by_process.values()])
 

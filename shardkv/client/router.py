@@ -267,8 +267,8 @@ class Router:
     def _is_outdated(self, hint: Hint) -> bool:
         """Return whether the hint names a group that may have been given up since. Its old peers might still answer."""
         routing = self._routing
-        # A group with addresses is in use. The None and `or 0` are for the type checker: hints come only after the first
-        # configuration, and only those that name a group get here.
+        # A group with addresses is in use. The None and `or 0` are for the type checker: hints come only after the
+        # first configuration, and only those that name a group get here.
         if routing is None or routing.addresses.get(hint.gid or 0):
             return False
         # A group that is listed without addresses was given up. An unlisted one may have joined in a later change.
@@ -449,7 +449,8 @@ class GroupFinder:
         """How often a group refused, or all of its peers were silent. After each, the finder changes between the
         current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
         self._turned_at = self._detour_at = inf
-        """When the finder last switched groups. `_detour_at` is when the next detour is due (`DISTRUST_HINT_AFTER_S`)."""
+        """When the finder last switched groups. `_detour_at` is when the next detour is due
+        (`DISTRUST_HINT_AFTER_S`)."""
         self._failing_since = inf
         self._detour = False
         self._answers: int | None = None
@@ -491,8 +492,8 @@ class GroupFinder:
         urgent: bool,
         begun: StartedAttempt | None = None,
     ) -> Reply:
-        """Ask until the group that serves the shard replies. `late_s` and `begun` as in `GroupCaller.attempt`. An `urgent`
-        read does not wait for other calls."""
+        """Ask until the group that serves the shard replies. `late_s` and `begun` as in `GroupCaller.attempt`. An
+        `urgent` read does not wait for other calls."""
         attempt_s = ATTEMPT_TIMEOUT_S
         while True:
             group = await self.group() if begun is None else begun.group
@@ -599,6 +600,7 @@ def format_timeout(deadline_s: float | None, why: str) -> str:
 
 def with_clock_hint(message: str) -> str:
     """Add a sentence about Trio's clock to the message, if that is a `MockClock` that jumps."""
-    # Such a clock is not refused earlier, because calls that need not wait, such as an embedded store's gets, work with it.
+    # Such a clock is not refused earlier, because calls that need not wait, such as an embedded store's gets, work with
+    # it.
     is_jumping = trio.lowlevel.in_trio_run() and getattr(trio.lowlevel.current_clock(), "autojump_threshold", inf) < inf
     return f"{message}. {AUTOJUMP_CLOCK_HINT}" if is_jumping else message

@@ -109,7 +109,8 @@ class Runtime:
         return Runtime(now=self.now, look=self.look, before_look=self.before_look)
 
     def close(self) -> None:
-        """Refuse further calls. Only a client on Trio needs this: a closed `BackgroundCallRunner` refuses them itself."""
+        """Refuse further calls. Only a client on Trio needs this: a closed `BackgroundCallRunner` refuses them
+        itself."""
         self.run, self.first = _raise_closed, None
 
 

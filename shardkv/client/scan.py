@@ -85,7 +85,8 @@ class _MergeState:
     """The wanted pages that were read. They stay here if their step fails or is cancelled."""
 
     def next(self) -> _MergeState:
-        """Merge the rows that no unread page can precede, and return the new state. All wanted pages must have arrived."""
+        """Merge the rows that no unread page can precede, and return the new state. All wanted pages must have
+        arrived."""
         held = self.held.copy()
         for shard in self.wanted:
             page, after = self.arrived[shard]
@@ -191,12 +192,14 @@ class Scan:
             if loop_is_faster or not await self._read_in_caller(merge, missing):
                 await client._runtime.run(partial(self._read_in_loop, merge, missing))
         else:
-            # Add before removing, so that Ctrl-C in between loses nothing. If another caller was faster, its state counts.
+            # Add before removing, so that Ctrl-C in between loses nothing. If another caller was faster, its state
+            # counts.
             self._merges.setdefault(number + 1, merge.next())
             self._merges.pop(number, None)
 
     async def _read_in_caller(self, merge: _MergeState, wanted: dict[int, bytes]) -> bool:
-        """Read these pages with first attempts. Return False, with nothing done, unless all requests can leave at once."""
+        """Read these pages with first attempts. Return False, with nothing done, unless all requests can leave at
+        once."""
         client = self._client
         first = client._runtime.first
         # Some clients make no first attempts, such as an embedded store's. `run_batch` would decline more than

@@ -76,8 +76,10 @@ class SessionHeader(NamedTuple):
 class ShardSession:
     """The session of one client on one shard. `open` has the writes in progress, each with its number.
 
-    `is_free`, `begin`, `leave` and `record_tick` are for any thread, the rest is for the loop. They take no lock, and nobody
-    waits for a write that `may_stall`: its caller may be paused. Other threads change `open`, so only copies are iterated."""
+    `is_free`, `begin`, `leave` and `record_tick` are for any thread, the rest is for the loop. They take no lock, and
+    nobody waits for a write that `may_stall`: its caller may be paused. Other threads change `open`, so only copies are
+    iterated.
+    """
 
     client: int
     next_seq: int = 1
@@ -215,7 +217,8 @@ class ClientSession:
         return session
 
     def spare_session(self, shard: int) -> ShardSession:
-        """Return a second session on `shard`, for writes that cannot `enter` the first. Only the client's loop uses it."""
+        """Return a second session on `shard`, for writes that cannot `enter` the first. Only the client's loop uses
+        it."""
         self._spare = self._spare or ClientSession(SystemRandom(), shared=self._shared)
         return self._spare.of(shard)
 
@@ -326,9 +329,9 @@ class Write:
             self.header = self.session.begin(self)
 
     async def attempt(self, group: GroupCaller, begun: StartedAttempt | None = None) -> Reply | None:
-        """Send the write once, unless that has `begun`. Returns the reply, or None if it must be sent again. Raises `Maybe`
-        if it may have taken effect and must not be sent again. That is so if its session has expired, or if there is no
-        session and the write could take effect twice."""
+        """Send the write once, unless that has `begun`. Returns the reply, or None if it must be sent again. Raises
+        `Maybe` if it may have taken effect and must not be sent again. That is so if its session has expired, or if
+        there is no session and the write could take effect twice."""
         # If the deadline ends this call, the write may still be on its way.
         before, self.uncertain = self.uncertain, True
         try:

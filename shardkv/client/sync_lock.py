@@ -90,8 +90,9 @@ class SyncLock:
             raise LockLost(f"the lock {self._lock._key!r:.60} was lost")
 
     def acquire(self) -> bool:
-        """Wait for the lock, and return True as `threading.Lock` does. At the deadline given to `kv.lock`, raises `LockHeld`
-        if somebody else has it, and otherwise `Unavailable`. Threads that call this need an object each, like tasks."""
+        """Wait for the lock, and return True as `threading.Lock` does. At the deadline given to `kv.lock`, raises
+        `LockHeld` if somebody else has it, and otherwise `Unavailable`. Threads that call this need an object each,
+        like tasks."""
         self._enter(in_block=False)
         return True
 

@@ -1,8 +1,8 @@
 """The throttle of a shard's move or a backup, so that the clients of a busy peer get half of its time.
 
-Such a transfer reads or writes a shard in pages. A peer says in its reply for a page whether it is busy with clients. If it
-is, the transfer pauses for as long as that page took. The pause holds for all pages of the transfer, also for those that
-travel in parallel. This needs no setting: it fits any machine, and costs nothing without clients.
+Such a transfer reads or writes a shard in pages. A peer says in its reply for a page whether it is busy with clients.
+If it is, the transfer pauses for as long as that page took. The pause holds for all pages of the transfer, also for
+those that travel in parallel. This needs no setting: it fits any machine, and costs nothing without clients.
 """
 
 from __future__ import annotations

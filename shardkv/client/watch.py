@@ -126,8 +126,8 @@ class ChangeReader(PageReader, Protocol):
 class Watch:
     """The changes of one key, or of all keys with a prefix, without an end: `async for change in kv.watch(...)`.
 
-    Each key arrives in its newest state; older states may be left out. After an error or a cancelled step, iterate again.
-    `aclose`, or the end of `async with kv.watch(...) as watch`, ends it.
+    Each key arrives in its newest state; older states may be left out. After an error or a cancelled step, iterate
+    again. `aclose`, or the end of `async with kv.watch(...) as watch`, ends it.
     """
 
     def __init__(self, client: ChangeReader, prefix: bytes, exact: bool, after: str) -> None:
@@ -138,11 +138,12 @@ class Watch:
         self._stop = prefix + b"\0" if exact and len(prefix) < MAX_KEY_BYTES else prefix_stop(prefix)
         self._after = _parse_positions(after)
         self._ready: deque[_QueuedChange] = deque()
-        """The changes for the caller. It may be in another thread than the client's loop, and may be paused anywhere. So
-        there is no lock: only the caller sets `_taken`, and only the loop `_last`."""
+        """The changes for the caller. It may be in another thread than the client's loop, and may be paused anywhere.
+        So there is no lock: only the caller sets `_taken`, and only the loop `_last`."""
         self._taken = self._last = _QueuedChange(_RESET_CHANGE, self._after)
         self._shards: dict[int, _WatchedShard] = {}
-        """Empty until the requests begin. After a reset there are new ones, and answers for the old ones are dropped."""
+        """Empty until the requests begin. After a reset there are new ones, and answers for the old ones are
+        dropped."""
         self._scan: Scan | None = None
         self._row: Row | None = None
         """The latest row of the initial scan. It is held back, because the final row must carry the watch's real
@@ -156,7 +157,8 @@ class Watch:
 
     @property
     def position(self) -> str:
-        """Where the caller is. Keep it, and give it to `watch(after=...)` to continue there, also in another process."""
+        """Where the caller is. Keep it, and give it to `watch(after=...)` to continue there, also in another
+        process."""
         return ",".join(f"{shard}:{number}" for shard, number in sorted(self._taken.known.items()))
 
     def __aiter__(self) -> Self:
@@ -174,8 +176,8 @@ class Watch:
         raise StopAsyncIteration
 
     async def aclose(self) -> None:
-        """End the watch and its requests. A loop over it ends too, also in another task. `position` stays. It may be called
-        again, by a cancelled task, and after the client is closed."""
+        """End the watch and its requests. A loop over it ends too, also in another task. `position` stays. It may be
+        called again, by a cancelled task, and after the client is closed."""
         self._is_closed = True
         with suppress(RuntimeError, Maybe):  # the client is closed, so nothing runs
             await self._caller._runtime.run(self._end)

@@ -1,7 +1,8 @@
 """The embedded store: `open` on Trio and asyncio, `open_sync` in scripts and threads.
 
-It has the calls of `connect` and `connect_sync`, and needs no port. It is a *kvsrv*, a key/value server without Raft, that
-the client calls directly. A store is *exclusive* if one process has it, and *shared* if it was opened with `shared=True`.
+It has the calls of `connect` and `connect_sync`, and needs no port. It is a *kvsrv*, a key/value server without Raft,
+that the client calls directly. A store is *exclusive* if one process has it, and *shared* if it was opened with
+`shared=True`.
 
     connection            takes the place of the network; one for each client
     server                answers requests; one for each Trio loop that has clients
@@ -26,8 +27,8 @@ earlier request waits or the disk is short of space. The client then sends a req
 **The guarantees**:
 
 * When a write returns, it is on the disk. After a crash or a power cut, everything is there that was acknowledged.
-* `open` never lets the caller's event loop wait for a commit, or for the opening or closing. With `open_sync`, a write that
-  has none before it is committed in the caller's thread. Writes that wait share a commit.
+* `open` never lets the caller's event loop wait for a commit, or for the opening or closing. With `open_sync`, a write
+  that has none before it is committed in the caller's thread. Writes that wait share a commit.
 * A write that was interrupted or cancelled never takes effect after a later one of its caller.
 * Without `shared=True`, only one process at a time has the store. Others are told which one.
 * If a commit fails, nobody knows whether it is on the disk. The writes that wait for it raise `Maybe`, and every later
@@ -85,12 +86,12 @@ async def open(
     """Open an embedded store, on Trio or asyncio: `async with shardkv.open("notes") as kv`. If the folder does not
     exist, it is created.
 
-    The store has all calls of `connect`, and needs no server. Each write is on disk when the call returns. A process may
-    open a store any number of times, and the store closes with its last client. Several processes can use it at once
-    if all of them pass `shared=True`, which needs Linux and a local file system.
+    The store has all calls of `connect`, and needs no server. Each write is on disk when the call returns. A process
+    may open a store any number of times, and the store closes with its last client. Several processes can use it at
+    once if all of them pass `shared=True`, which needs Linux and a local file system.
 
-    Raises `Unavailable` if the store is damaged, or if another process has it and one of the two lacks `shared=True`. Raises
-    `Refused` if there is something else in the folder, or if it cannot be shared on this system.
+    Raises `Unavailable` if the store is damaged, or if another process has it and one of the two lacks `shared=True`.
+    Raises `Refused` if there is something else in the folder, or if it cannot be shared on this system.
     """
     async with open_client(*_make_unopened_client(_checked_path(folder, shared), shared, deadline_s)) as client:
         yield client
@@ -102,11 +103,12 @@ def open_sync(
     """Open an embedded store, in a script or a thread: `with shardkv.open_sync("notes") as kv`. Without `with`, the
     client is closed by `close`, when it is dropped, or at the exit. See `open`.
 
-    The first call opens the store, and a forked process opens it again by itself. So with `shared=True`, a web server may
-    create and use one client before it forks its workers.
+    The first call opens the store, and a forked process opens it again by itself. So with `shared=True`, a web server
+    may create and use one client before it forks its workers.
 
-    Without `shared=True`, a write is usually committed in the caller's thread. If the disk hangs, it outlasts its deadline,
-    and Ctrl-C takes effect only when the disk has answered."""
+    Without `shared=True`, a write is usually committed in the caller's thread. If the disk hangs, it outlasts its
+    deadline, and Ctrl-C takes effect only when the disk has answered.
+    """
     path = _checked_path(folder, shared)
     check_store_path(path)
     return SyncClient(partial(_make_unopened_client, path, shared, deadline_s))

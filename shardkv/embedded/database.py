@@ -150,7 +150,8 @@ def _open_current_files(
 
 
 def _add_user(database: Database, shared: bool) -> bool:
-    """Add a user, or return False if the last one has just left. Raises `Unavailable` if it is open in the other mode."""
+    """Add a user, or return False if the last one has just left. Raises `Unavailable` if it is open in the other
+    mode."""
     with _registry().lock:
         if not database.users:
             return False

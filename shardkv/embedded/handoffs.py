@@ -1,4 +1,5 @@
-"""Writes that a program's thread hands straight to the writer thread, without the event loop. That halves their CPU time.
+"""Writes that a program's thread hands straight to the writer thread, without the event loop. That halves their CPU
+time.
 
 They share the writer's queue with the jobs of the loop, so no later write overtakes them. The caller holds no lock, and
 can give up at any time (see the rule of `shardkv.store.caller_commits`).

@@ -76,7 +76,8 @@ class EmbeddedWriter(ThreadWriter):
     def _report_done(self) -> None:
         """Report finished jobs, and pass a `StoreError` to `on_fatal`.
 
-        Another thread may have fenced the engine. That error would end the event loop, which is not this store's own."""
+        Another thread may have fenced the engine. That error would end the event loop, which is not this store's own.
+        """
         try:
             super()._report_done()
         except StoreError as failure:
@@ -107,7 +108,8 @@ class DatabaseState:
         """The file size below which a small commit is sure to fit into the reserve."""
 
     def missing_bytes(self, txn: WriteTxn, grows: bool) -> int:
-        """Return how many bytes of the disk must be freed before `txn` may commit. The first call allocates the reserve."""
+        """Return how many bytes of the disk must be freed before `txn` may commit. The first call allocates the
+        reserve."""
         reserve = self._reserve = self._reserve or Reserve(self.engine, DISK_RESERVE_BYTES, may_be_small=True)
         lacks_bytes = reserve.commit_shortfall(txn)
         self.safe_bytes = reserve._allocated - DISK_RESERVE_BYTES * 7 // 8
@@ -120,7 +122,8 @@ class DatabaseState:
 
 
 class DirectKvServer(KvServer):
-    """A `KvServer` with its own writer. Any thread may `read_direct`, and any but that of the event loop may `write`."""
+    """A `KvServer` with its own writer. Any thread may `read_direct`, and any but that of the event loop may
+    `write`."""
 
     _writer_kind = EmbeddedWriter
 
@@ -160,7 +163,8 @@ class DirectKvServer(KvServer):
         return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
 
     def _store_time(self, threshold: StoreThreshold) -> None:
-        """Store the clock's time if that is due. An idle store makes no commit for that, unless the wall clock was set."""
+        """Store the clock's time if that is due. An idle store makes no commit for that, unless the wall clock was
+        set."""
         if self._alarm is not None and (
             stored := self._time_to_store(
                 STORE_TIME_IN_OWN_COMMIT if threshold is STORE_TIME_WHILE_ALARM_SET else threshold
@@ -225,15 +229,17 @@ class DirectKvServer(KvServer):
         return Versioned(*found[1:]) if found[1:] else None
 
     def write(self, command: KeyCommand) -> list[Any] | None:
-        """Commit a command in this thread, and return the reply. None if nothing has happened, and the caller must send a
-        request. The caller has checked the key and the value of a put or a delete. Raises `CommitFailed`."""
-        # Without py-lmdb's C extension, Ctrl-C could interrupt the commit. A wrong transaction gets its error as a request.
+        """Commit a command in this thread, and return the reply. None if nothing has happened, and the caller must send
+        a request. The caller has checked the key and the value of a put or a delete. Raises `CommitFailed`."""
+        # Without py-lmdb's C extension, Ctrl-C could interrupt the commit. A wrong transaction gets its error as a
+        # request.
         if not LMDB_IS_C_EXTENSION or (type(command) is Transact and not self._accepts_transaction(command)):
             return None
         try:
             draft = self._shared.draft()
             try:
-                # In this order: a commit that the loop begins after this line has a later time, or makes the draft void.
+                # In this order: a commit that the loop begins after this line has a later time, or makes the draft
+                # void.
                 now_ms = self._clock.time_ms()
                 # Do not overtake an earlier write. The loop begins a commit before it empties the queue, so none is
                 # missed. If the store is closed or short of space, a request gets the right reply.
@@ -247,8 +253,8 @@ class DirectKvServer(KvServer):
                 # The clock's time is stored only now and then. None: it is not due.
                 stored = self._clock.peek_time_to_store(STORE_TIME_WITH_OTHER_COMMIT)
                 write_group_and_wall_time(txn, stored)
-                # A small commit fits into the disk space that was set aside, which saves the estimate. If space lacks, a
-                # request finds out whether the write may still be done, as a delete may.
+                # A small commit fits into the disk space that was set aside, which saves the estimate. If space lacks,
+                # a request finds out whether the write may still be done, as a delete may.
                 fits_reserve = (
                     draft.new_bytes < _SMALL_COMMIT_BYTES and self._engine._size_bytes < self._common.safe_bytes
                 )
@@ -261,7 +267,8 @@ class DirectKvServer(KvServer):
         changes = contents.recent.between(record.changes, contents.changes)
         if changes is None:  # `recent` keeps a limited number of changed keys, and watches need all
             return None
-        # The write adds keys with a ttl while expired ones pile up. Only a request is followed by the EXPIREs to keep up.
+        # The write adds keys with a ttl while expired ones pile up. Only a request is followed by the EXPIREs to keep
+        # up.
         if contents.expiring and self.machine._debt.has_backlog:
             return None
         try:
@@ -281,9 +288,9 @@ class DirectKvServer(KvServer):
     def _accepts_transaction(self, command: Transact) -> bool:
         """Return whether a request with this transaction would be applied."""
         try:
-            # The limits on keys, values and steps are checked by the decoder, which a direct commit would skip. A request
-            # applies what the decoder returns, so that must be the same. It is refused if one of its steps is newer than
-            # the store's feature level.
+            # The limits on keys, values and steps are checked by the decoder, which a direct commit would skip. A
+            # request applies what the decoder returns, so that must be the same. It is refused if one of its steps is
+            # newer than the store's feature level.
             data = encode_command(command)
             return (
                 len(data) <= COMMAND_BYTES_MAX
@@ -294,15 +301,17 @@ class DirectKvServer(KvServer):
             return False
 
     def _notify_loop(self, changes: _Changes | None, contents: versioned.PendingShardCounts) -> None:
-        """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no commit."""
+        """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no
+        commit."""
         expiry_ms = None
         if contents.next_expiry_ms != versioned.NEVER_EXPIRES_MS:
             # The alarm is in the group's time, and keeps the pause after the last EXPIRE.
             expiry_ms = max(contents.next_expiry_ms - contents.ahead_ms, self.machine._expire_after_ms)
             if (alarm := self._alarm) is not None and alarm.time_ms <= expiry_ms:
                 expiry_ms = None
-        # A direct commit may leave the file shorter than its full length. Only the writer thread may extend it. `_shared`
-        # is the engine on which threads take turns: with `shared=True` it is not `writable`, and no commit is direct.
+        # A direct commit may leave the file shorter than its full length. Only the writer thread may extend it.
+        # `_shared` is the engine on which threads take turns: with `shared=True` it is not `writable`, and no commit is
+        # direct.
         short = self._common.writable is self._shared and self._shared.is_file_short()
         # An open request may be a watch, and the servers of other loops have watches and alarms of their own.
         if self._requests or expiry_ms is not None or short or len(self._common.servers) > 1:

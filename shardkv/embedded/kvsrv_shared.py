@@ -2,16 +2,16 @@
 
 The processes keep two things in the engine's scratch space, and change them only while they hold the write lock:
 
-* **The clock.** Each commit stores its time together with the machine's boot clock, and all processes count on from there. So
-  they agree on when a key expires, whenever they started and however the wall clock was set.
-* **The keys of the last changes**, in a ring, for watches. A writer fills the slots before its commit, and a reader looks
-  only at the slots of committed changes. If a writer dies in between, the next one fills the same slots.
+* **The clock.** Each commit stores its time together with the machine's boot clock, and all processes count on from
+  there. So they agree on when a key expires, whenever they started and however the wall clock was set.
+* **The keys of the last changes**, in a ring, for watches. A writer fills the slots before its commit, and a reader
+  looks only at the slots of committed changes. If a writer dies in between, the next one fills the same slots.
 
 Nobody is told of another process's commit. A server polls for it, and does so often only while a watch or a lock waits.
 
-**The rule**: a process takes the write lock only for one of its own calls. In the background, its writer thread could hold
-the lock while it waits for the GIL, and so stop all processes. So expired keys are removed just before a write, or when a
-read or a watch needs that.
+**The rule**: a process takes the write lock only for one of its own calls. In the background, its writer thread could
+hold the lock while it waits for the GIL, and so stop all processes. So expired keys are removed just before a write, or
+when a read or a watch needs that.
 """
 
 from __future__ import annotations
@@ -244,8 +244,8 @@ class SharedKvServer(DirectKvServer):
                 key = name[versioned.SHARD_KEY_PREFIX_BYTES + 8 :]  # after the scope and the time
                 if key in keys or key.startswith(prefixes):
                     return True
-            # No later commit can give a key an expiry before the shard's stored time, so up to that the result stays true.
-            # But nothing after `now_ms` was looked at.
+            # No later commit can give a key an expiry before the shard's stored time, so up to that the result stays
+            # true. But nothing after `now_ms` was looked at.
             self._unwatched = watches, txn.txnid, now_ms, min(now_ms, record.time_ms)
         return False
 
@@ -260,8 +260,8 @@ class SharedKvServer(DirectKvServer):
         claimed: list[Handoff] = []
         try:
             with self._engine.write() as txn:
-                # Claim only now, so that callers can withdraw while another process has the write lock. After this server
-                # has left, they may have made later writes through another client.
+                # Claim only now, so that callers can withdraw while another process has the write lock. After this
+                # server has left, they may have made later writes through another client.
                 claimed = [handoff for handoff in waiting if not self._has_left and handoff.claim()]
                 if not claimed:
                     return

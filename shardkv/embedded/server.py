@@ -1,8 +1,8 @@
 """The server of an embedded store. All clients in one Trio loop share it, and so their writes share commits.
 
 Clients on asyncio and in threads run in shardkv's background loop. A client on Trio has its server in the program's own
-loop, so its writes pass no extra thread, and keys expire by that loop's clock. The server is a system task: it belongs to
-no client, and ends after its last one.
+loop, so its writes pass no extra thread, and keys expire by that loop's clock. The server is a system task: it belongs
+to no client, and ends after its last one.
 """
 
 from __future__ import annotations

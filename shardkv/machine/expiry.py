@@ -26,7 +26,8 @@ MAX_BYTES_PER_EXPIRE = MAX_ROWS_PER_EXPIRE * BYTES_COSTING_ONE_ROW_REMOVAL
 """`remove_expired` removes no further row after this many bytes."""
 
 TTL_WRITES_PER_EXTRA_EXPIRE = MAX_ROWS_PER_EXPIRE * 3 // 4
-"""While there is a backlog, the leader proposes one EXPIRE for this many new rows that expire. So the backlog shrinks."""
+"""While there is a backlog, the leader proposes one EXPIRE for this many new rows that expire. So the backlog
+shrinks."""
 
 MAX_CACHED_SCAN_STARTS = 256
 """The most entries that `ExpiryScanStarts` should keep, since each costs a lookup in every EXPIRE. If there are more,

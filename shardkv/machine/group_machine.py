@@ -84,8 +84,8 @@ MAX_COPY_RESTARTS = 1000
 """How often the copy of a shard may start again within one change."""
 
 GC_SLOWDOWN_DURING_LIVE_COPY = 16
-"""Garbage is removed this many times more slowly while a live copy leaves the group, which needs the same CPU and disk. The
-removal never stops, because the change may be waiting for that space."""
+"""Garbage is removed this many times more slowly while a live copy leaves the group, which needs the same CPU and disk.
+The removal never stops, because the change may be waiting for that space."""
 
 
 _FORMAT_KEY = b"format"
@@ -184,8 +184,8 @@ class GroupMachine(VersionedMachine):
     # --- moving shards -----------------------------------------------------------------------------------------------
 
     def control(self, txn: WriteTxn, command: ShardMoveCommand, at: AppliedAt) -> list[Any]:
-        """Apply a command that moves a shard, as the transition table `shardkv.machine.shards.TRANSITION_TABLE` prescribes.
-        Returns the reply."""
+        """Apply a command that moves a shard, as the transition table `shardkv.machine.shards.TRANSITION_TABLE`
+        prescribes. Returns the reply."""
         try:
             shard = self.checked_shard(txn, command.shard)
             patches, page = _decode_rows_in_chunk(command, self.shard_count(txn))
@@ -203,16 +203,16 @@ class GroupMachine(VersionedMachine):
                 self._ensure_format(txn)
                 record = self._stage_anew(txn, shard, record, incarnation_of(command.num), command.num)
             case Action.DELETE:
-                # Only a revoke gets here for a served shard. It is meant for the target's copy, but a source that was told
-                # to keep the shard serves it under the same number.
+                # Only a revoke gets here for a served shard. It is meant for the target's copy, but a source that was
+                # told to keep the shard serves it under the same number.
                 if record.state is State.SERVING and arrival_config_num(record) != command.num:
                     return error(Code.REFUSED, f"shard {shard} is served, and did not come with change {command.num}")
                 self._ensure_format(txn)
                 # In these two states the shard has no rows, or they are garbage already.
                 if record.state not in (State.ABSENT, State.DELETED):
                     self._mark_as_garbage(txn, shard, record)
-                # Even an absent shard gets this record, so that a late INSTALL of the change is refused. The addresses stay,
-                # to tell clients where the shard went.
+                # Even an absent shard gets this record, so that a late INSTALL of the change is refused. The addresses
+                # stay, to tell clients where the shard went.
                 gone = ShardRecord(State.DELETED, command.num, record.incarnation)
                 self.put_record(txn, shard, gone._replace(gid=record.gid, addresses=record.addresses))
         match command:
@@ -432,7 +432,8 @@ def _with_current_time(record: ShardRecord, now_ms: int) -> ShardRecord:
 
 
 def stored_shard_count(txn: ReadTxn) -> int | None:
-    """Return the stored number of shards, or None before the first shard. Raises `FormatMismatch` for a newer format."""
+    """Return the stored number of shards, or None before the first shard. Raises `FormatMismatch` for a newer
+    format."""
     payload = txn.get(GROUP_TABLE, _FORMAT_KEY)
     if payload is None:
         return None
@@ -448,7 +449,8 @@ def stored_shard_count(txn: ReadTxn) -> int | None:
 
 
 def stored_epoch(txn: ReadTxn) -> int:
-    """Return the highest epoch of the controllers that have sent a command (`shardkv.wire.protocol.wrap_with_epoch`)."""
+    """Return the highest epoch of the controllers that have sent a command
+    (`shardkv.wire.protocol.wrap_with_epoch`)."""
     payload = txn.get(GROUP_TABLE, _EPOCH_KEY)
     try:
         return 0 if payload is None else checked_int(loads_stored(payload), 1, MAX_EPOCH, "an epoch")

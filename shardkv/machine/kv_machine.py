@@ -81,8 +81,8 @@ MIN_EXPIRE_INTERVAL_MS = 50
 """The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
 
 TRANSACTION_WEIGHT = 16
-"""The cost of a transaction relative to a put. Even a short one can rewrite `MAX_TXN_READ_WRITE_BYTES`, which takes about 20
-ms."""
+"""The cost of a transaction relative to a put. Even a short one can rewrite `MAX_TXN_READ_WRITE_BYTES`, which takes
+about 20 ms."""
 
 EXPIRY_DUE_REPLY = error(Code.LATER)
 """The result of a read that must wait for an EXPIRE (`versioned.ExpiryDue`). Callers recognize it with `is`."""
@@ -238,7 +238,8 @@ class VersionedMachine:
         return not _command_too_new_reason(command, self._decode(txn, command)[1], level)
 
     def _state_replaced(self) -> None:
-        """Drop the notes after a snapshot was installed (`shardkv.raftlog.rsm`): they lack the entries that it skipped."""
+        """Drop the notes after a snapshot was installed (`shardkv.raftlog.rsm`): they lack the entries that it
+        skipped."""
         self.notes = ChangedKeyNotes()
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
@@ -292,8 +293,8 @@ class VersionedMachine:
         if (identity := target_identity(command)) and identity != self.identity(txn):
             return dumps(wrong_identity_reply())
         epoch = split_epoch(command)[0]
-        # A step of a move without an epoch has epoch 0, so it is refused after a rebuild. An EXPIRE has none either, but
-        # comes from the group itself.
+        # A step of a move without an epoch has epoch 0, so it is refused after a rebuild. An EXPIRE has none either,
+        # but comes from the group itself.
         if (epoch or isinstance(decoded, ShardMoveCommand)) and not self.enter_epoch(txn, epoch):
             return dumps(error(Code.REFUSED, OLD_EPOCH_REASON))
         if isinstance(decoded, ListShards):
@@ -347,7 +348,8 @@ class VersionedMachine:
         return reasons.encoded_with_reason_text(reply)
 
     def _open_shard(self, txn: ReadTxn, shard: int) -> versioned.PendingShardCounts | ShardRecord:
-        """Open a shard's contents for changes until `settle`. If this group does not serve it, return only its record."""
+        """Open a shard's contents for changes until `settle`. If this group does not serve it, return only its
+        record."""
         record = self.record(txn, shard)
         if record.state is not _SERVING:
             return record
@@ -370,7 +372,8 @@ class VersionedMachine:
     def _expiries(self, txn: ReadTxn) -> list[tuple[int, int, int]]:
         """List the served shards that have expiring keys, each with two times of the group.
 
-        The first is when it needs an EXPIRE (0 if a key has expired already), and the second when its first key expires.
+        The first is when it needs an EXPIRE (0 if a key has expired already), and the second when its first key
+        expires.
         """
         served = []
         view, starts = self._starts
@@ -538,7 +541,8 @@ class VersionedMachine:
     def watch(
         self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
     ) -> list[Any]:
-        """Answer WATCH with the keys that have changed after the position `after`, without waiting. Raises `CodecError`."""
+        """Answer WATCH with the keys that have changed after the position `after`, without waiting. Raises
+        `CodecError`."""
         shard = self.checked_shard(txn, shard)
         watch = Watch(shard, prefix, exact)
         _, record, scope = self._cached_shard(txn, shard)

@@ -82,8 +82,8 @@ def answer_read_live(
     not fit into one page, `rows_first` prefers the rows, unless the shard is frozen.
     """
     position, mark = split_position(after)
-    # Notes are only in memory, and complete only between these two marks. Without a `position`, no key is copied yet, so
-    # the mark does not matter.
+    # Notes are only in memory, and complete only between these two marks. Without a `position`, no key is copied yet,
+    # so the mark does not matter.
     if notes is None or (position and not notes.since <= mark <= notes.until):
         return error(Code.BEHIND, 0)  # this peer cannot tell which copied keys have changed, so the copy starts again
     key = last_key(txn, notes.scope)
@@ -95,8 +95,8 @@ def answer_read_live(
     # Sessions have no patches, so they are sent only when nothing can change any more.
     is_final = frozen_end is not None and patches.complete
     page = read_page(txn, notes.scope, position, row_bytes, with_sessions=is_final)
-    # Each part takes its first entry however large it is, so the two may not fit into one command. They then take turns,
-    # except in a frozen shard, which gets no new patches.
+    # Each part takes its first entry however large it is, so the two may not fit into one command. They then take
+    # turns, except in a frozen shard, which gets no new patches.
     if len(patches.entries) + len(page.entries) > MAX_SHARD_CHUNK_BYTES:
         if rows_first and frozen_end is None:
             patches = _Patches(b"", mark, False)
@@ -132,7 +132,8 @@ def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, byte
 
 
 def store_patches(txn: WriteTxn, shard: int, record: ShardRecord, patches: list[tuple[bytes, bytes]]) -> ShardRecord:
-    """Patch the rows of a copy, and their expiry index, which no digest covers. Returns the record with the new counts."""
+    """Patch the rows of a copy, and their expiry index, which no digest covers. Returns the record with the new
+    counts."""
     contents = PendingShardCounts(shard, record)
     for key, payload in patches:
         old = txn.get(ROWS_TABLE, contents.scope + key)

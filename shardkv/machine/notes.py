@@ -1,10 +1,10 @@
 """Which keys of a shard have changed while it is copied to another group (`shardkv.machine.live_pages`).
 
-A *note* has a key and the *mark* of its last change. A mark is the index of a log entry and a count within that entry, so all
-peers give a change the same mark, and a new leader can continue a copy.
+A *note* has a key and the *mark* of its last change. A mark is the index of a log entry and a count within that entry,
+so all peers give a change the same mark, and a new leader can continue a copy.
 
-**The rule**: notes are only in memory, and no stored state and no reply to a command depends on them. So a peer may lose
-them at any time. It must only know from which mark on it has all of them.
+**The rule**: notes are only in memory, and no stored state and no reply to a command depends on them. So a peer may
+lose them at any time. It must only know from which mark on it has all of them.
 """
 
 from __future__ import annotations
@@ -93,7 +93,8 @@ class ChangedKeyNotes:
         return notes if notes is not None and notes.scope == scope else None
 
     def begin_entry(self, index: int, now_ms: int) -> None:
-        """Advance to the entry `index`, and drop abandoned notes. Call this before each command while there are notes."""
+        """Advance to the entry `index`, and drop abandoned notes. Call this before each command while there are
+        notes."""
         if index != self._index:
             self._index = index
             self.shards = {

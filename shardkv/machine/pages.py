@@ -7,8 +7,8 @@ sessions.
     0, key                   the stored row, see `shardkv.machine.versioned`
     1, name of a session     see `shardkv.raftlog.sessions.export_sessions`
 
-**The rule**: the work is done for a whole page at a time, by built-in functions where that is possible. A call of a Python
-function for each row would double the time.
+**The rule**: the work is done for a whole page at a time, by built-in functions where that is possible. A call of a
+Python function for each row would double the time.
 """
 
 from __future__ import annotations

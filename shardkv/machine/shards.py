@@ -81,8 +81,8 @@ class State(IntEnum):
 class Event(Enum):
     """A kind of request by which a controller changes the state of a shard.
 
-    FREEZE stops serving it, CHUNK adds a part to an incoming copy, and INSTALL serves that copy. DELETE drops a copy that
-    is not served, REVOKE also drops one that is, and KEEP serves the shard again after a cancelled move.
+    FREEZE stops serving it, CHUNK adds a part to an incoming copy, and INSTALL serves that copy. DELETE drops a copy
+    that is not served, REVOKE also drops one that is, and KEEP serves the shard again after a cancelled move.
     """
 
     FREEZE = auto()
@@ -94,7 +94,8 @@ class Event(Enum):
 
 
 class ConfigNumComparison(Enum):
-    """An event's number compared with the record's: it is outdated, belongs to the latest move, or begins a later one."""
+    """An event's number compared with the record's: it is outdated, belongs to the latest move, or begins a later
+    one."""
 
     LOWER = "<"
     SAME = "="

@@ -225,7 +225,8 @@ class PendingShardCounts:
     # --- changes -----------------------------------------------------------------------------------------------------
 
     def current(self, txn: WriteTxn, key: bytes, now_ms: int) -> bytes | None:
-        """Return a key's stored row, or None. Remove it if it has expired by `now_ms`, the shard's time at this entry."""
+        """Return a key's stored row, or None. Remove it if it has expired by `now_ms`, the shard's time at this
+        entry."""
         payload = txn.get(ROWS_TABLE, self.scope + key)
         if payload and payload[0] & 0x80:
             self.time_ms = max(self.time_ms, now_ms)
@@ -415,15 +416,16 @@ class _Transaction:
                 return [holds, *(self.run_step(inner) for inner in (steps if holds else otherwise))]
 
     def _expire_if(self, step: ExpireIfStep, cell: _KeyState) -> int:
-        """Store the step's value, if any. Set the expiry if the key exists and meets `step.only`; return 1 if so, else 0."""
-        # A value comes only from Redis' SET with EXAT or PXAT, which sets no `only`. It is stored first, so that a new key
-        # exists and gets the expiry.
+        """Store the step's value, if any. Set the expiry if the key exists and meets `step.only`; return 1 if so, else
+        0."""
+        # A value comes only from Redis' SET with EXAT or PXAT, which sets no `only`. It is stored first, so that a new
+        # key exists and gets the expiry.
         if step.value is not None:
             self._write(cell, step.value)
         new_ms = self._expiry_ms(step.ttl_ms)
         old_ms = cell.expires_ms or NEVER_EXPIRES_MS
-        # A ttl counts from this entry, so it ends a little late, but PEXPIRETIME must return exactly the time that was set.
-        # `at_ms` is the same moment by the client's clock. It counts only if that clock agrees with the group's.
+        # A ttl counts from this entry, so it ends a little late, but PEXPIRETIME must return exactly the time that was
+        # set. `at_ms` is the same moment by the client's clock. It counts only if that clock agrees with the group's.
         if step.at_ms is not None and abs(step.at_ms + self._contents.ahead_ms - new_ms) <= MAX_CLOCK_SKEW_MS:
             new_ms = step.at_ms + self._contents.ahead_ms
         conditions_met = IF_HAS_EXPIRY if cell.expires_ms else IF_NO_EXPIRY
@@ -435,7 +437,8 @@ class _Transaction:
         if not cell.version or step.only & ~conditions_met:
             return 0
         cell.expires_ms = new_ms
-        # That time has passed. Scans for expired rows do not look back (`expiry.ExpiryScanStarts`), so such a row would stay.
+        # That time has passed. Scans for expired rows do not look back (`expiry.ExpiryScanStarts`), so such a row would
+        # stay.
         if new_ms <= self._time_ms:
             self._run_step(DeleteStep(step.key), cell)
         return 1
@@ -517,7 +520,8 @@ def _put_all(txn: WriteTxn, contents: PendingShardCounts, steps: Sequence[Step])
         key, value, ttl_ms = step
         name = scope + key
         old = txn.get(ROWS_TABLE, name)
-        # Only `_Transaction` keeps the table `expiry` (the top bit marks a row that expires), and reports a truncated row.
+        # Only `_Transaction` keeps the table `expiry` (the top bit marks a row that expires), and reports a truncated
+        # row.
         if ttl_ms is not None or (old is not None and (len(old) < VERSION_BYTES or old[0] & 0x80)):
             return None
         work_bytes += len(value) if old is None else len(value) + len(old)
@@ -544,8 +548,8 @@ def _put_all(txn: WriteTxn, contents: PendingShardCounts, steps: Sequence[Step])
 
 
 def transact(txn: WriteTxn, contents: PendingShardCounts, command: Transact, now_ms: int) -> list[Any]:
-    """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible, the
-    reply is an error with a reason (`shardkv.machine.reasons`), and nothing has changed."""
+    """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible,
+    the reply is an error with a reason (`shardkv.machine.reasons`), and nothing has changed."""
     if not command.checks and (versions := _put_all(txn, contents, command.steps)):
         return [_OK, [True, *versions]]
     work = _Transaction(txn, contents, now_ms)
@@ -618,10 +622,11 @@ def scan(
 ) -> list[Any]:
     """Return the reply [OK, [[key, value, version] ...], more], with the rows of start <= key < stop in order.
 
-    It has at most `limit` rows and `max_bytes` bytes, but at least one row if there is one. If the page ends at a key that
-    has expired, this key is its last row, with the value None. Raises as `live_row`.
+    It has at most `limit` rows and `max_bytes` bytes, but at least one row if there is one. If the page ends at a key
+    that has expired, this key is its last row, with the value None. Raises as `live_row`.
 
-    With the shard's `ahead_ms`, a row that expires has two more items: the ms that are left, and the group's time then."""
+    With the shard's `ahead_ms`, a row that expires has two more items: the ms that are left, and the group's time then.
+    """
     rows: list[list[Any]] = []
     size = seen = 0
     limit = max(1, min(limit, MAX_PAGE_ROWS))

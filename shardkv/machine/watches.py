@@ -165,7 +165,8 @@ class Watchers:
         return waiting
 
     def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
-        """Wake the requests that watch these keys, which changed in this order. `last` is the number of the last change."""
+        """Wake the requests that watch these keys, which changed in this order. `last` is the number of the last
+        change."""
         notified_up_to = self._notified_up_to
         # A snapshot has brought the changes in between.
         if shard in notified_up_to and notified_up_to[shard] < last - len(keys):

@@ -113,8 +113,9 @@ class AddressReporter:
     async def _poll_controller_addresses(self, controllers: ControllerCaller) -> None:
         """Keep asking where the controllers are.
 
-        The peer's other calls keep `likely_leader` up to date. While the controllers are silent, the caller asks the other
-        peers of the group."""
+        The peer's other calls keep `likely_leader` up to date. While the controllers are silent, the caller asks the
+        other peers of the group.
+        """
         replica = self._replica
         while True:
             await trio.sleep(CONTROLLER_ADDRESS_POLL_S)

@@ -99,8 +99,8 @@ async def answer_add_or_remove_member(node: Node, address_of: Callable[[int], st
 
 
 class Admin:
-    """The handler of the calls about one peer. `port` gives the status of its TCP port, and `host` that of its other tasks.
-    For `broken` see `shardkv.peer.host.Service`."""
+    """The handler of the calls about one peer. `port` gives the status of its TCP port, and `host` that of its other
+    tasks. For `broken` see `shardkv.peer.host.Service`."""
 
     def __init__(
         self,

@@ -1,7 +1,8 @@
 """A leader tells its journal who has asked for a change of the configuration, of the members or of the leader.
 
-The log cannot say that: a controller writes its records in its own name, and an entry with new members has no author. The
-line is written with the leader's next save, which the change itself causes. It records a request, which may still be refused.
+The log cannot say that: a controller writes its records in its own name, and an entry with new members has no author.
+The line is written with the leader's next save, which the change itself causes. It records a request, which may still
+be refused.
 """
 
 from __future__ import annotations
@@ -60,8 +61,9 @@ JOURNAL_LINE_REFILL_S = 600.0
 class ChangeAuthorRecorder:
     """The record, in the journal of `node`, of who has asked this leader to change the cluster.
 
-    `authors` maps the ids of the built-in tokens to their holder, the operator or a peer. It is None if the cluster uses no
-    tokens. `grants` returns the named tokens that `shardkv token add` has made."""
+    `authors` maps the ids of the built-in tokens to their holder, the operator or a peer. It is None if the cluster
+    uses no tokens. `grants` returns the named tokens that `shardkv token add` has made.
+    """
 
     def __init__(
         self, node: Node, authors: Mapping[bytes, bytes] | None, grants: Callable[[], Iterable[Grant]]
@@ -77,7 +79,8 @@ class ChangeAuthorRecorder:
     def record(self, call: Call) -> None:
         """Note the sender in the journal, if this peer leads and the call's method is in `CHANGE_DESCRIBER_BY_METHOD`.
 
-        Ignore a repeat of a recent request, and a token that has used up its allowance (`MAX_JOURNAL_LINES_PER_TOKEN`)."""
+        Ignore a repeat of a recent request, and a token that has used up its allowance (`MAX_JOURNAL_LINES_PER_TOKEN`).
+        """
         request = call.request
         if call.method not in CHANGE_DESCRIBER_BY_METHOD or not self._node.is_leader():
             return

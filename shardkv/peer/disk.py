@@ -155,8 +155,8 @@ def record_log_fork(directory: Path, seen: str) -> None:
 
 
 def read_recorded_log_fork(directory: Path) -> str:
-    """Return a description of the fork that `record_log_fork` has recorded; "" if there is none, or the loss was accepted.
-    Raises `CannotOpen`."""
+    """Return a description of the fork that `record_log_fork` has recorded; "" if there is none, or the loss was
+    accepted. Raises `CannotOpen`."""
     try:
         seen = " ".join((directory / LOG_FORKED_FILE).read_text(errors="replace").split())[:200]
     except FileNotFoundError:
@@ -324,7 +324,8 @@ async def watch_disk(
             spaces = [monitor.poll() for monitor in monitors]
             new_shortage = format_shortage(spaces, missing_bytes()) if spaces else ""  # a simulated peer has no files
             for writer, detector in stall_detectors:
-                # The count of finished commits identifies the running one. If it stays too long, this raises `CommitStalled`.
+                # The count of finished commits identifies the running one. If it stays too long, this raises
+                # `CommitStalled`.
                 detector.poll(None if writer.busy_since is None else writer.finished)
         except CommitStalled as error:
             fatal(error)

@@ -285,7 +285,8 @@ class _Host:
         databases are in use."""
         replica = self._replica
         has_lost_locks = replica.databases.have_lost_locks()
-        # Wait for a second look: an `rm` or a `tar` may be on its way to the data files, and only open ones can be rescued.
+        # Wait for a second look: an `rm` or a `tar` may be on its way to the data files, and only open ones can be
+        # rescued.
         is_due = has_lost_locks and self._had_lost_locks and not replica.shrink.is_set()
         self._had_lost_locks = has_lost_locks
         if is_due and not replica.forked():  # after a fork, `run_replica_with_restarts` would end the peer

@@ -34,10 +34,11 @@ class InitialCopyDetector:
     def continues_after(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> bool:
         """Return whether the initial copy goes on after this flush. Call it for each flush, with the state before it.
 
-        The result is False for the flush that installs the last shard, so all writes after the copy are recorded. Raises
-        `StoreError`."""
-        # A group that rejoins owns no shard, like a new one, but must keep its past. A running copy goes on, although its
-        # own first shard has set `_has_history`.
+        The result is False for the flush that installs the last shard, so all writes after the copy are recorded.
+        Raises `StoreError`.
+        """
+        # A group that rejoins owns no shard, like a new one, but must keep its past. A running copy goes on, although
+        # its own first shard has set `_has_history`.
         if self._has_history and not self._running:
             return False
         changed = {key: _decode_shard_record(key, payload) for key, payload in changes[SHARDS_TABLE].writes.items()}
@@ -51,7 +52,8 @@ class InitialCopyDetector:
         elif not staged_bytes:
             # A flush may fall between two shards of the copy: one is installed, and the next has not begun.
             self._running = _installs_a_shard(txn, changed)
-        # History begins with the group's first keys. An empty shard writes no rows, and staged rows are not its keys yet.
+        # History begins with the group's first keys. An empty shard writes no rows, and staged rows are not its keys
+        # yet.
         if changes[ROWS_TABLE].writes and any(record.state is not State.STAGING for record in changed.values()):
             self._has_history = True
         return self._running and staged_bytes > 0

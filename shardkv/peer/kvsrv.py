@@ -84,7 +84,8 @@ class KvServer:
     """A server that applies operations one commit after another. It can be used in place of a Raft node
     (`ReplicatedStateMachine`). All calls come from the event loop's thread.
 
-    Invariant: the writer has at most one job with operations. Operations that arrive in the meantime wait for the next one.
+    Invariant: the writer has at most one job with operations. Operations that arrive in the meantime wait for the next
+    one.
     """
 
     def __init__(

@@ -1,5 +1,5 @@
-"""The replica of a kvsrv: a disk and a `KvServer`. A cluster can use one kvsrv instead of a group of controllers to keep
-its configuration (`--store kvsrv`)."""
+"""The replica of a kvsrv: a disk and a `KvServer`. A cluster can use one kvsrv instead of a group of controllers to
+keep its configuration (`--store kvsrv`)."""
 
 from __future__ import annotations
 

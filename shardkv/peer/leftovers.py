@@ -41,8 +41,9 @@ def move_aside(database: Path) -> Path:
 def delete_leftovers_already_copied(directory: Path) -> None:
     """Delete the leftovers from which the installed copy was made. Call it before the marker is consumed.
 
-    It raises nothing. After a crash in it, do not call it again: it reads all the data, so a supervisor may have taken the
-    start for a hang, and would do so each time."""
+    It raises nothing. After a crash in it, do not call it again: it reads all the data, so a supervisor may have taken
+    the start for a hang, and would do so each time.
+    """
     installed = databases_already_put_back(directory)
     with suppress(OSError, StoreError):
         sources = [

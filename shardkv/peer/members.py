@@ -146,8 +146,8 @@ def _answering_addresses(answers: Mapping[str, GroupMembers]) -> dict[int, str]:
 async def change_members(
     rpc: RpcClient, gid: int, addresses: Sequence[str], method: Method, args: list[Any], deadline_s: float
 ) -> LogId:
-    """Call PEER_ADD or PEER_REMOVE at the group's leader, until it is committed. Returns its position. Raises `Refused`,
-    and `Unavailable` at the deadline; then the change may still happen."""
+    """Call PEER_ADD or PEER_REMOVE at the group's leader, until it is committed. Returns its position. Raises
+    `Refused`, and `Unavailable` at the deadline; then the change may still happen."""
     return (await _request_change(rpc, gid, addresses, method, args, deadline_s))[0]
 
 
@@ -169,8 +169,8 @@ async def _request_change(
 async def request_disk_admission(
     rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str], deadline_s: float
 ) -> tuple[PeerSettings, LogId]:
-    """Have the group accept a new disk of its learner. Returns the settings for the disk, and the position up to which it
-    must recover. Make one disk with them; after a crash, ask again. Raises as `change_members`."""
+    """Have the group accept a new disk of its learner. Returns the settings for the disk, and the position up to which
+    it must recover. Make one disk with them; after a crash, ask again. Raises as `change_members`."""
     gid, peer, disk = settings.gid, settings.peer, 1 + SystemRandom().getrandbits(DISK_ID_BITS)
     known = settings.incarnation
     while True:

@@ -120,8 +120,8 @@ def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[MetricFa
 
 
 def _own_problem(status: BriefStatus) -> Problem | None:
-    # `followers` has no row for the leader, so its problem comes from its own status. A kvsrv has neither key. `diverged`
-    # names the peers whose state differs from the majority's, as text, because the status is shown as JSON.
+    # `followers` has no row for the leader, so its problem comes from its own status. A kvsrv has neither key.
+    # `diverged` names the peers whose state differs from the majority's, as text, because the status is shown as JSON.
     if status.get("needs_snapshot"):
         return Problem.RECOVERING
     if str(status["peer"]) in status.get("diverged", ()):
@@ -227,7 +227,8 @@ class DisklessPeerProbeServer:
 
 
 class MetricsServer(DisklessPeerProbeServer):
-    """The HTTP server of a peer with a disk. `records` gives the records of some shards. For `lag` see `Replica.lag`."""
+    """The HTTP server of a peer with a disk. `records` gives the records of some shards. For `lag` see
+    `Replica.lag`."""
 
     def __init__(
         self,

@@ -33,7 +33,8 @@ class OpenDatabases:
         """The folders that `copy` has made, or has tried to make."""
 
     def gone(self) -> list[str]:
-        """Name the databases, "log" or "state", whose data file was deleted, moved or replaced since they were opened."""
+        """Name the databases, "log" or "state", whose data file was deleted, moved or replaced since they were
+        opened."""
         return [engine.path.name for engine in self._engines if engine.files.has_lost_data()]
 
     def have_lost_locks(self) -> bool:
@@ -62,7 +63,8 @@ class OpenDatabases:
         # If a step in here fails, the data is safe, and trying again would make a second copy.
         with suppress(OSError):
             self._remove_copies_before(target)
-            # If the whole directory was swapped or unmounted, the real one may return, and the peer would have two disks.
+            # If the whole directory was swapped or unmounted, the real one may return, and the peer would have two
+            # disks.
             if all(engine.files.parent == identity_at(self.directory) for engine in self._engines):
                 write_marker(target, sources)
         check_copy_intact(written)  # the syncs have taken time, and the caller is about to close the originals

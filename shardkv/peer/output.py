@@ -1,7 +1,8 @@
 """Standard output and standard error of a peer's process, which must never block the peer.
 
-A write blocks when nobody reads a pipe or a socket, when a terminal is stopped, or when the disk of a log file hangs. Setting
-`O_NONBLOCK` is no cure: it has no effect on files, and it would change the descriptor for every process that shares it.
+A write blocks when nobody reads a pipe or a socket, when a terminal is stopped, or when the disk of a log file hangs.
+Setting `O_NONBLOCK` is no cure: it has no effect on files, and it would change the descriptor for every process that
+shares it.
 
 **The rule**: only a thread of its own writes to each stream. While the stream accepts output, the caller waits for that
 thread, so a line is written when `print` returns. Otherwise the line waits in a bounded queue.
@@ -25,8 +26,8 @@ MAX_QUEUED_CHARACTERS = 1 << 20
 """How much text may wait for each stream. Beyond that, the oldest lines are dropped: the last ones say why a peer has
 ended."""
 WRITE_WAIT_S = 0.05
-"""How long a caller waits for a stream that claims to be ready, as a file always does. After such a timeout nobody waits
-again until the queue is empty."""
+"""How long a caller waits for a stream that claims to be ready, as a file always does. After such a timeout nobody
+waits again until the queue is empty."""
 EXIT_FLUSH_TIMEOUT_S = 1.0
 """How long a process that ends waits for its queues."""
 
@@ -34,9 +35,10 @@ EXIT_FLUSH_TIMEOUT_S = 1.0
 class QueuedStream:
     """A wrapper of `sys.stdout` or `sys.stderr` that neither blocks nor raises the stream's errors.
 
-    A background thread writes the lines from a bounded queue, and callers wait for it only briefly. If the queue overflows,
-    the oldest lines are dropped. `dropped_line` turns a sentence that says how many into the line that takes their
-    place."""
+    A background thread writes the lines from a bounded queue, and callers wait for it only briefly. If the queue
+    overflows, the oldest lines are dropped. `dropped_line` turns a sentence that says how many into the line that takes
+    their place.
+    """
 
     def __init__(self, stream: TextIO, dropped_line: Callable[[str], str]) -> None:
         self.stream = stream
@@ -52,7 +54,8 @@ class QueuedStream:
         return getattr(self.stream, name)
 
     def write(self, text: str) -> int:
-        """Queue the complete lines of `text`, and return its length. The rest waits for its line break, or for `flush`."""
+        """Queue the complete lines of `text`, and return its length. The rest waits for its line break, or for
+        `flush`."""
         with self._changed:
             *lines, self._unfinished_line = (self._unfinished_line + text).split("\n")
             self._queue([f"{line}\n" for line in lines])

@@ -70,8 +70,8 @@ class UndoLogWriter:
         )
 
     def trim(self, needed_bytes: int = 0) -> None:
-        """Delete what exceeds the budget, or what the disk cannot spare once `needed_bytes` more are used. It does not wait
-        for a flush, which trims too."""
+        """Delete what exceeds the budget, or what the disk cannot spare once `needed_bytes` more are used. It does not
+        wait for a flush, which trims too."""
         if self._lock.acquire(blocking=False):
             try:
                 segments, room = self._files_and_budget(needed_bytes)
@@ -134,8 +134,8 @@ class UndoLogWriter:
 
 
 def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
-    """Yield the frames of rows whose old payloads are in memory. That is the usual case, so it runs no Python code for each
-    row."""
+    """Yield the frames of rows whose old payloads are in memory. That is the usual case, so it runs no Python code for
+    each row."""
     size = sum(map(len, filter(None, payloads)))
     step = min(MAX_FRAME_ITEMS, 1 + len(keys) * TARGET_FRAME_BYTES // (size + 1))
     for first in range(0, len(keys), step):
@@ -152,8 +152,8 @@ def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
 
 
 def _read_old_rows_for_frame(txn: ReadTxn, table: str, keys: list[bytes]) -> list[bytes | None]:
-    """Read the payloads of as many of these sorted keys as fit into a frame. A shard that arrives is a long run of new keys:
-    one seek shows that none of them is stored."""
+    """Read the payloads of as many of these sorted keys as fit into a frame. A shard that arrives is a long run of new
+    keys: one seek shows that none of them is stored."""
     payloads: list[bytes | None] = []
     size = 0
     while len(payloads) < len(keys) and size < TARGET_FRAME_BYTES:

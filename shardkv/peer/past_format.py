@@ -61,8 +61,8 @@ class Checkpoint(NamedTuple):
 
 
 def compute_checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
-    """Compute the checkpoint of the live slot of state/. Removing the rows of a deleted shard changes neither position nor
-    state hash, so the digest also covers how far that has come. Raises `StoreError`."""
+    """Compute the checkpoint of the live slot of state/. Removing the rows of a deleted shard changes neither position
+    nor state hash, so the digest also covers how far that has come. Raises `StoreError`."""
     applied, _, state_hash = read_applied(txn)
     parts: list[Any] = [state_hash, read_live_slot(txn)]
     for scope, _ in (
@@ -100,8 +100,8 @@ class FlushUndoRecord(NamedTuple):
         return found
 
     def rows(self) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
-        """Yield, frame by frame, a table and some of its keys with their payloads at `before`. None means that the key did
-        not exist."""
+        """Yield, frame by frame, a table and some of its keys with their payloads at `before`. None means that the key
+        did not exist."""
         for value in self._decode_frames(FrameKind.ROWS):
             table, keys, payloads = checked_array(value, 3)
             types = {*map(type, checked_array(keys))} | (
@@ -131,8 +131,8 @@ def corrupt_files(files: Files) -> Iterator[int]:
 
 
 def _parse_frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
-    """Yield the kind and payload of each frame; None for a corrupt one. A last frame that is cut off is left out: its peer
-    may be writing it, or was killed."""
+    """Yield the kind and payload of each frame; None for a corrupt one. A last frame that is cut off is left out: its
+    peer may be writing it, or was killed."""
     offset = 0
     while offset + _FRAME_HEADER_STRUCT.size <= len(data):
         version, kind, length, crc = _FRAME_HEADER_STRUCT.unpack_from(data, offset)

@@ -1,4 +1,5 @@
-"""How a peer opens a port, and which tokens it accepts there. A serving peer and a waiting one do both in the same way."""
+"""How a peer opens a port, and which tokens it accepts there. A serving peer and a waiting one do both in the same
+way."""
 
 from __future__ import annotations
 
@@ -48,9 +49,11 @@ def builtin_token_roles(settings: PeerSettings) -> AcceptedTokens | None:
 
 
 def log_authors_by_token_id(settings: PeerSettings) -> dict[bytes, bytes] | None:
-    """Map the id of each built-in token to the word by which log entries name its holder: `PEER_AUTHOR` or `OPERATOR_AUTHOR`.
+    """Map the id of each built-in token to the word by which log entries name its holder: `PEER_AUTHOR` or
+    `OPERATOR_AUTHOR`.
 
-    Return None if the cluster has no secret, and so uses no tokens."""
+    Return None if the cluster has no secret, and so uses no tokens.
+    """
     if settings.secret is None:
         return None
     peers = dict.fromkeys(map(token_id, _verifiers(settings.secret)), PEER_AUTHOR)

@@ -94,8 +94,8 @@ def _put_back_refusal(directory: Path, marked: Mapping[str, Path]) -> str:
     # A rival is a database that occupies the place of a marked one. A marked database that an interrupted start has
     # moved there already is not a rival.
     rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
-    # The copy of a kvsrv has only state/. Only the promises in two log/ show which disk is newer. A log/ in the directory
-    # is no rival of such a copy, but is of some other disk, and must not be paired with this state/.
+    # The copy of a kvsrv has only state/. Only the promises in two log/ show which disk is newer. A log/ in the
+    # directory is no rival of such a copy, but is of some other disk, and must not be paired with this state/.
     if "log" not in marked and (rivals or _has_file(directory / "log")):
         return "a server without a log cannot tell whether the copy is newer than the files in its place"
     # A state/ holds no promises, so an unreadable one is no objection.
@@ -140,7 +140,8 @@ def _read_progress(log: Path) -> LogProgress:
 
 
 def _progress_of_copies(directory: Path, copies: Sequence[Path]) -> list[LogProgress]:
-    """Read the promises of each copy. Raises `StoreError` unless they can be compared with those of the directory's log/."""
+    """Read the promises of each copy. Raises `StoreError` unless they can be compared with those of the directory's
+    log/."""
     if any(_database_peer_identity(copy / "log") != _database_peer_identity(directory / "log") for copy in copies):
         raise StoreError("a copy is of another disk")
     return [_read_progress(copy / "log") for copy in copies]

@@ -125,8 +125,8 @@ def health(node: Node, shortage: str = "") -> str:
     # The changes that wait for a slow flush have reached their limit.
     if node.is_blocked():
         return "its state/ is too slow: it takes no writes until a commit ends"
-    # Its disk is older than it once was, so it may have forgotten votes. Its mode is RECOVERING too, but with no position
-    # to show, so this comes first.
+    # Its disk is older than it once was, so it may have forgotten votes. Its mode is RECOVERING too, but with no
+    # position to show, so this comes first.
     if state.went_back:
         return (
             "went back in time: it may vote again when a majority of the others has filled it. If its log says that they "
@@ -559,11 +559,12 @@ MIN_SHRINK_INTERVAL_S = 60.0
 async def run_replica_with_restarts(
     make: Callable[..., Replica], run: Callable[[Replica], Awaitable[None]], first: Replica | None = None
 ) -> None:
-    """Run one replica after another in this process, as long as each ends for a reason that the next one repairs: state/
-    is damaged, a file must be shrunk, or a lock file is lost. `make` takes the keywords of `RaftReplica`.
+    """Run one replica after another in this process, as long as each ends for a reason that the next one repairs:
+    state/ is damaged, a file must be shrunk, or a lock file is lost. `make` takes the keywords of `RaftReplica`.
 
     Raises `StoreError` if state/ is damaged again and again, or if the replica has seen a fork. `first` is one that
-    `make` has made already."""
+    `make` has made already.
+    """
     begun = [trio.current_time()]
     replica = first or make()
     await run(replica)

@@ -116,8 +116,8 @@ class Replica(ABC):
         self.gone: list[str] = []
         """The databases whose files were deleted or replaced, if the replica has ended for that."""
         self.shrink = trio.Event()
-        """Set to end this replica normally. The next one opens the databases again, which shrinks them if that helps, and
-        replaces lost lock files."""
+        """Set to end this replica normally. The next one opens the databases again, which shrinks them if that helps,
+        and replaces lost lock files."""
         self.store_tokens: Callable[[], None] = lambda: None
         """The function that writes the list of tokens again. The host sets it."""
         self._failures = ProblemRateLimiter(self.trouble)
@@ -168,8 +168,8 @@ class Replica(ABC):
 
     @cached_property
     def to_controllers(self) -> ControllerCaller:
-        """The one caller for all calls that the peer makes to the controllers, so that each profits from what the others
-        find out."""
+        """The one caller for all calls that the peer makes to the controllers, so that each profits from what the
+        others find out."""
         known = (*self.controllers(), *self.settings.controllers)  # new controllers may come to the old addresses
         caller = ControllerCaller(self.rpc, tuple(dict.fromkeys(known)), rng=SystemRandom())
         caller.peers = self._fallback_peers

@@ -38,8 +38,9 @@ COPY_RETRY_PAUSE_S = 2.0
 async def copy_deleted_databases_and_fail(replica: Replica, gone: list[str]) -> NoReturn:
     """Copy the open databases of a stopped replica, and then end the peer with a `StoreError` that says what happened.
 
-    `gone` names the databases that were deleted or replaced: "log" or "state". The copy is retried until it succeeds, or
-    the peer's whole directory is gone."""
+    `gone` names the databases that were deleted or replaced: "log" or "state". The copy is retried until it succeeds,
+    or the peer's whole directory is gone.
+    """
 
     async def copy() -> Path:
         if forked := replica.forked():  # the file that remembers this may be deleted too

@@ -1,9 +1,9 @@
 """The marker that lets the next start put a rescued copy back, once.
 
-It is a file in the peer's directory, which names the copy and has the *fingerprints* of its folder and its data files. No
-program can give a file a fingerprint of its choice. So the marker fits only the files that the peer wrote, and only until
-somebody moves, unpacks or uses them (docs/internals/rescue.md). It also has the fingerprints of the copy's *sources*, the
-data files that it was made from.
+It is a file in the peer's directory, which names the copy and has the *fingerprints* of its folder and its data files.
+No program can give a file a fingerprint of its choice. So the marker fits only the files that the peer wrote, and only
+until somebody moves, unpacks or uses them (docs/internals/rescue.md). It also has the fingerprints of the copy's
+*sources*, the data files that it was made from.
 
 Nothing here opens a database, so a damaged one cannot kill the caller.
 """
@@ -75,8 +75,8 @@ def marked_databases(copy: Path) -> dict[str, Path]:
                 databases = {
                     kind: _find_marked_database(copy, kind, files[kind]) for kind in DATABASE_KINDS if kind in files
                 }
-                # A peer of 0.9.0 ignores the marker, and may have run while the copy's folder was elsewhere. But taking a
-                # database out changes that folder too. Then this database shows that no peer has run.
+                # A peer of 0.9.0 ignores the marker, and may have run while the copy's folder was elsewhere. But taking
+                # a database out changes that folder too. Then this database shows that no peer has run.
                 is_half_back = any(path.parent != copy for path in databases.values())
                 is_complete = all(kind in files for kind in DATABASE_KINDS if (copy / kind).exists())
                 if is_complete and (is_half_back or _fingerprint(copy) == folder):

@@ -4,8 +4,8 @@ A write is proposed, and answered when it is applied. A read waits until the lea
 and then reads the state. If it finds a key whose time has come, it waits for an EXPIRE and reads again. READ_SHARD and
 STATUS can be answered by any peer. `shardkv.wire.methods` says which call is served how.
 
-While expired rows wait to be removed, writes with a ttl are followed by enough EXPIREs to remove more rows than they added.
-A writer's next request comes after these in the log, so it cannot outrun them.
+While expired rows wait to be removed, writes with a ttl are followed by enough EXPIREs to remove more rows than they
+added. A writer's next request comes after these in the log, so it cannot outrun them.
 
 **The rule**: nothing here blocks or starts a task. Each reply is sent as soon as it is known.
 """
@@ -150,7 +150,8 @@ class GroupServer:
             self.extra(call)
 
     def _read(self, call: Call, now_ms: int) -> None:
-        """Answer a read that came at `now_ms`. It does not wait for keys that expire later, or a scan might never end."""
+        """Answer a read that came at `now_ms`. It does not wait for keys that expire later, or a scan might never
+        end."""
 
         def read(view: ReadTxn) -> list[Any]:
             try:

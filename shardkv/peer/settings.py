@@ -1,4 +1,5 @@
-"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.files.peer_file` reads and writes its file.
+"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.files.peer_file` reads and writes its
+file.
 
 Every command that finds a cluster imports this module, so it must stay cheap.
 """
@@ -26,7 +27,8 @@ if TYPE_CHECKING:
 DEFAULT_UNDO_LOG_BYTES = 128 << 20
 
 BOOTSTRAP_MODES = ("cluster", "group")
-"""The values of `PeerSettings.found`. With "cluster", a new shard group also makes the cluster's first configuration."""
+"""The values of `PeerSettings.found`. With "cluster", a new shard group also makes the cluster's first
+configuration."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,8 +96,8 @@ class PeerSettings(Tuning):
     heal: bool = False
     """Whether an empty peer may ask its group to replace it."""
     origins: tuple[int, ...] = ()
-    """Only without a settings file: the incarnations with which the group may have begun. Such a peer does not know which
-    members were added later, so `incarnations` is only a guess. Each real one is a little above one of these."""
+    """Only without a settings file: the incarnations with which the group may have begun. Such a peer does not know
+    which members were added later, so `incarnations` is only a guess. Each real one is a little above one of these."""
 
     # These are in no file. They come from the program that runs the peer.
     config: RaftConfig = field(default_factory=RaftConfig)
@@ -109,7 +111,8 @@ class PeerSettings(Tuning):
     export_command: tuple[str, ...] = ()
     """The command that writes an export (`shardkv.peer.exports`)."""
     settings_folder: Path | None = None
-    """The folder of the peer's settings file, for the commands that the peer advises. None: the parent of `directory`."""
+    """The folder of the peer's settings file, for the commands that the peer advises. None: the parent of
+    `directory`."""
     has_file: bool = True
     """False if the peer got its settings as options."""
 

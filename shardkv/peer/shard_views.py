@@ -1,11 +1,11 @@
 """How a peer shows a shard to a backup: as of one moment, page by page, while clients go on writing.
 
-`BACKUP_OPEN` confirms that this peer leads and serves the shard, waits until state/ has all of its changes, and
-begins a read transaction: the *view*. `BACKUP_PAGE` reads from it. The view stays right if the shard moves away or another
+`BACKUP_OPEN` confirms that this peer leads and serves the shard, waits until state/ has all of its changes, and begins
+a read transaction: the *view*. `BACKUP_PAGE` reads from it. The view stays right if the shard moves away or another
 peer becomes the leader. docs/internals/protocol.md has the arguments.
 
-**The rule**: a view has every write that was acknowledged before it was asked for. LMDB cannot reuse pages while a view is
-open, so state/ grows. Therefore a view ends if nobody reads it, if it is old, and if the disk is short of space.
+**The rule**: a view has every write that was acknowledged before it was asked for. LMDB cannot reuse pages while a view
+is open, so state/ grows. Therefore a view ends if nobody reads it, if it is old, and if the disk is short of space.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ MAX_OPEN_VIEWS = 16
 
 
 def rows_page(view: ReadTxn, scope: bytes, after: bytes, max_bytes: int) -> list[Any]:
-    """Return [entries, last position, more]: the rows of a scope after a position, as a move sends them. No sessions."""
+    """Return [entries, last position, more]: the rows of a scope after a position, as a move sends them. No
+    sessions."""
     entries, last = read_page(view, scope, after, max_bytes, with_sessions=False)
     return [
         entries,

@@ -4,14 +4,14 @@ Every peer asks the controllers before it opens its port, and then every few sec
 
     STANDING  [gid, {peer name: address} | null]    [epoch, num, retired, tokens | null]
 
-A peer names itself if its group has had shards. So new controllers learn that the cluster has a past. `num` is that of the
-configuration, and `tokens` is null if none was ever made. `shardkv.client.controller_caller` says when the reply ends
-with a digest, which lets the peer ask only the leader.
+A peer names itself if its group has had shards. So new controllers learn that the cluster has a past. `num` is that of
+the configuration, and `tokens` is null if none was ever made. `shardkv.client.controller_caller` says when the reply
+ends with a digest, which lets the peer ask only the leader.
 
 **The rules**:
 
-* After `shardkv ctrl rebuild` the controllers have a higher *epoch*. A peer that has seen it, from them or in its group's
-  log, believes no controllers of a lower one, and drops their tokens.
+* After `shardkv ctrl rebuild` the controllers have a higher *epoch*. A peer that has seen it, from them or in its
+  group's log, believes no controllers of a lower one, and drops their tokens.
 * Controllers without a configuration may be new ones that wait for a rebuild. They do not take a peer's tokens away.
 * If its group is retired (`shardkv recover`), the peer ends. It leaves a file in its directory, and never starts again.
   That is never taken back, so a controller that does not lead says it, too.

@@ -1,8 +1,8 @@
 """What a peer says about itself: the replies to PEER_INFO and PEER_STATUS (`shardkv.peer.admin`).
 
-`shardkv status --json` prints these keys, so none may be renamed or removed. A key that is added must be optional, or get
-a default in `decode_status`: during an upgrade, peers of earlier releases answer too. A position in the log is a number,
-or [term, index].
+`shardkv status --json` prints these keys, so none may be renamed or removed. A key that is added must be optional, or
+get a default in `decode_status`: during an upgrade, peers of earlier releases answer too. A position in the log is a
+number, or [term, index].
 """
 
 from enum import StrEnum
@@ -99,7 +99,8 @@ class CertificateStatus(TypedDict):
 
 
 class PortStatus(TypedDict):
-    """The status of the TCP port. The first three keys are current values, and the counts after them are since the start."""
+    """The status of the TCP port. The first three keys are current values, and the counts after them are since the
+    start."""
 
     connections: int
     clients: int
@@ -216,7 +217,8 @@ LEVELS_OF_OLD_PEERS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}
 
 
 def decode_status(reply: object) -> PeerStatus | None:
-    """Decode the status that a peer of any release has sent. Keys of later releases are kept. None if it is no status."""
+    """Decode the status that a peer of any release has sent. Keys of later releases are kept. None if it is no
+    status."""
     if not isinstance(reply, dict):
         return None
     status = {**LEVELS_OF_OLD_PEERS, **reply}

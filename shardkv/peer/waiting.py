@@ -55,8 +55,9 @@ class NotServingStandIn:
     def set_reason(self, reason: str, *, is_empty: bool = True, awaits_replacement: bool = False) -> None:
         """Record why the peer waits, and log the reason if it has changed.
 
-        The reason of an empty peer is prefixed with "its directory is empty", unless `is_empty` is False because files have
-        appeared there. `awaits_replacement` sets the attribute of that name."""
+        The reason of an empty peer is prefixed with "its directory is empty", unless `is_empty` is False because files
+        have appeared there. `awaits_replacement` sets the attribute of that name.
+        """
         self.awaits_replacement = awaits_replacement
         reason = reword_token_refusal(reason)
         if is_empty and not self._is_rescuing:
@@ -87,7 +88,8 @@ class NotServingStandIn:
         return self.reason
 
     def _answer_group_calls(self, requests: Sequence[Request]) -> None:
-        """Answer calls that are addressed to the peer's group. Most get NOT_LEADER, so that the caller tries another peer."""
+        """Answer calls that are addressed to the peer's group. Most get NOT_LEADER, so that the caller tries another
+        peer."""
         for request in requests:
             match request.args:
                 case [int(gid), dict()] if request.method == GROUP_STANDING_METHOD:

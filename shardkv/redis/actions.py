@@ -1,8 +1,8 @@
 """What Redis' commands are made of: errors, arguments, and actions.
 
 Most commands become an `Action`: steps of a transaction, and a function that makes the reply from their results. So
-several of them can be done at once: MULTI collects them, and the server (`shardkv.redis.server`) joins those that a client
-sends without waiting for the replies.
+several of them can be done at once: MULTI collects them, and the server (`shardkv.redis.server`) joins those that a
+client sends without waiting for the replies.
 
 A reply is a Python value: bytes, an integer, None, a list, a dict or a `RedisError`. A str is a status such as OK.
 """

@@ -54,7 +54,8 @@ class _KeySearch:
         self._pattern_bytes = len(pattern)
 
     async def page(self, client: Client, shard: int, start: bytes, limit: int) -> tuple[list[bytes], int, bytes | None]:
-        """Search the next rows of a shard. Return the matching keys, the number of rows, and where the next page begins."""
+        """Search the next rows of a shard. Return the matching keys, the number of rows, and where the next page
+        begins."""
         if len(self._prefix) > MAX_KEY_BYTES:  # no key is so long
             return [], 0, None
         rows, after = await client._page(shard, max(start, self._prefix), prefix_stop(self._prefix), limit)
@@ -132,7 +133,8 @@ class MultiCallCommandHandlers:
 
     async def scan(self, client: Client, cursor: bytes, *options: bytes, database: int = 0) -> list[Any]:
         """Do SCAN: return where to continue, and some keys."""
-        # As in Redis, a cursor may have a sign, and an empty one counts as 0. Redis' cursors have 64 bits, so 20 digits.
+        # As in Redis, a cursor may have a sign, and an empty one counts as 0. Redis' cursors have 64 bits, so 20
+        # digits.
         if not re.fullmatch(rb"(?:[-+]?[0-9]{1,20})?", cursor):
             raise RedisError("ERR invalid cursor")
         number = int(cursor or b"0")

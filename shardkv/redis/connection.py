@@ -258,8 +258,8 @@ class Connection:
         used up."""
         self.resumes = False
         self.flush()
-        # The client has not taken its replies, so no command may begin. Skip the last `flush` too: if that sent the rest,
-        # no event would come for the commands that wait.
+        # The client has not taken its replies, so no command may begin. Skip the last `flush` too: if that sent the
+        # rest, no event would come for the commands that wait.
         if self._rest:
             return
         for _ in range(MAX_BATCHED_COMMANDS):

@@ -1,4 +1,5 @@
-"""The databases of SELECT. The keys of database 0 are those of the cluster. The keys of the others have a prefix there."""
+"""The databases of SELECT. The keys of database 0 are those of the cluster. The keys of the others have a prefix
+there."""
 
 from __future__ import annotations
 

@@ -97,8 +97,8 @@ class ActionBatch:
             if error is None:
                 replies.append(action.answer(results))
                 continue
-            # These two errors promise that nothing was written. But a write such as DEL may take several transactions, of
-            # which only some have failed.
+            # These two errors promise that nothing was written. But a write such as DEL may take several transactions,
+            # of which only some have failed.
             claims_no_effect = action.read is None and isinstance(error, Unavailable | Refused)
             if claims_no_effect and any(result is not None for result in results):
                 error = Maybe(f"a part was done: {error}")
@@ -214,8 +214,8 @@ class ActionBatch:
         if len(by_action) > 1:  # only the wrong command is to get the error
             return list(by_action.values())
         only_deletes = all(isinstance(self._steps[number][1], DeleteStep) for number in numbers)
-        # A transaction may read only so many bytes, and the values that it deletes count. DEL need not be atomic, unlike
-        # the other writes.
+        # A transaction may read only so many bytes, and the values that it deletes count. DEL need not be atomic,
+        # unlike the other writes.
         if only_deletes and len(numbers) > 1:
             half = len(numbers) // 2
             return [numbers[:half], numbers[half:]]

@@ -55,7 +55,8 @@ class CommandReader:
         self._skipped = 0
         """How many words of the current command were skipped."""
         self._wrong = ""
-        """Why nothing more can be read. What follows may be the bytes of a value, and must not be taken for commands."""
+        """Why nothing more can be read. What follows may be the bytes of a value, and must not be taken for
+        commands."""
 
     @property
     def waiting(self) -> int:

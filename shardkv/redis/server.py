@@ -440,7 +440,8 @@ class RedisServer:
     def _dispatch(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
         """Check a command, and then queue, begin or do it. Return its reply, unless the connection is busy now."""
         # Until it has succeeded, a WATCH counts as failed, whatever stops it. Otherwise EXEC would commit without its
-        # guard. The reader gives `TOO_LONG_COMMAND_NAME` for a command that it has skipped, which may have been a WATCH.
+        # guard. The reader gives `TOO_LONG_COMMAND_NAME` for a command that it has skipped, which may have been a
+        # WATCH.
         if name == b"WATCH" or (name == TOO_LONG_COMMAND_NAME and connection.reader.too_long_name.upper() == b"WATCH"):
             connection.failed_watches += 1
         # The three kinds: commands on named keys, those on all keys (KEYS, SCAN, FLUSHDB), and the rest.
@@ -453,11 +454,11 @@ class RedisServer:
         self.check_role(connection, entry.role)
         entry.check(name, words)
         is_in_multi = connection.queued is not None
-        # Not queued here: what controls the transaction or ends the connection, a script (`evalsha` queues its action), and
-        # `TOO_LONG_COMMAND_NAME`, whose error must abort the transaction.
+        # Not queued here: what controls the transaction or ends the connection, a script (`evalsha` queues its action),
+        # and `TOO_LONG_COMMAND_NAME`, whose error must abort the transaction.
         if is_in_multi and name not in _NOT_QUEUED_IN_MULTI:
-            # Commands on all keys need several calls, so they cannot be in one transaction. AUTH and HELLO may change the
-            # token, but each command's role is checked when it is queued, and one client sends them all.
+            # Commands on all keys need several calls, so they cannot be in one transaction. AUTH and HELLO may change
+            # the token, but each command's role is checked when it is queued, and one client sends them all.
             if name in self._calls.table or name in (b"AUTH", b"HELLO"):
                 raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
             return multi.queue(connection, QueuedCommand(entry.do, words, name in self._actions))
@@ -592,7 +593,8 @@ class RedisServer:
             _finish_actions(connection, actions, replies)
 
     async def _ask_client(self, connection: Connection, actions: Sequence[Action], *, large: bool = False) -> None:
-        """Do actions through the user's client, and finish them. `large` ones first wait for the token's `_TokenQuota`."""
+        """Do actions through the user's client, and finish them. `large` ones first wait for the token's
+        `_TokenQuota`."""
 
         async def job() -> list[Any]:
             return await ActionBatch(connection.client, actions, connection.closed.is_set).replies()
@@ -640,7 +642,8 @@ class RedisServer:
             reply = self._report_bug(problem, may_write=True)
         connection.finish([reply])
 
-    # --- commands about the connection ---------------------------------------------------------------------------------
+    # --- commands about the connection
+    # ---------------------------------------------------------------------------------
 
     def _other_commands(self, wall_ms: Callable[[], int]) -> dict[bytes, CommandSpec]:
         anybody, read, write = Role.NOBODY, Role.READ, Role.WRITE

@@ -104,7 +104,8 @@ def error(code: Code, *fields: Any) -> list[Any]:
 
 
 def bad_request(problem: BaseException) -> list[Any]:
-    """Make the reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the reason."""
+    """Make the reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the
+    reason."""
     codes: dict[type, Code] = {TooLarge: Code.TOO_LARGE, KeysInSeveralShards: Code.SEVERAL_SHARDS}
     return error(codes.get(type(problem), Code.BAD_REQUEST), str(problem)[:MAX_REASON_CHARS])
 

@@ -201,9 +201,9 @@ it is earlier. A key without an expiry counts as expiring last of all."""
 
 
 class ExpireIfStep(NamedTuple):
-    """Let a key expire after `ttl_ms`, if it exists and all conditions in `only` hold. If that time has come, remove the
-    key. `at_ms` is the same moment as a time of day. It is taken instead if the group's time agrees (`MAX_CLOCK_SKEW_MS`). A
-    `value` is stored first."""
+    """Let a key expire after `ttl_ms`, if it exists and all conditions in `only` hold. If that time has come, remove
+    the key. `at_ms` is the same moment as a time of day. It is taken instead if the group's time agrees
+    (`MAX_CLOCK_SKEW_MS`). A `value` is stored first."""
 
     key: bytes
     ttl_ms: int
@@ -219,8 +219,8 @@ class ExpiryStep(NamedTuple):
 
 
 class Transact(NamedTuple):
-    """If all checks hold, do `steps`, otherwise `otherwise`: all or nothing. All keys are in one shard. It may be a step of
-    another transaction, but then its own steps are simple ones."""
+    """If all checks hold, do `steps`, otherwise `otherwise`: all or nothing. All keys are in one shard. It may be a
+    step of another transaction, but then its own steps are simple ones."""
 
     checks: tuple[Check, ...]
     steps: tuple[Step, ...]
@@ -284,8 +284,8 @@ class Note(NamedTuple):
 
 
 class LiveChunk(NamedTuple):
-    """Bring a live copy from position `after` to `reached`: patch its rows, and add entries. An empty `reached` drops the
-    copy. See `shardkv.machine.live_pages`."""
+    """Bring a live copy from position `after` to `reached`: patch its rows, and add entries. An empty `reached` drops
+    the copy. See `shardkv.machine.live_pages`."""
 
     shard: int
     num: int
@@ -669,13 +669,15 @@ _ENCODED_PUT_PREFIX = encoded_prefixes(lambda kind: kind.cls is Put)[0]
 def wrap_with_epoch(epoch: int, command: bytes) -> bytes:
     """Wrap a command of controllers that come from a rebuild: `[29, epoch as 8 bytes, command]`.
 
-    A group refuses the commands of a lower epoch than the highest that it has seen. Other controllers have epoch 0, and send
-    the command as it is."""
+    A group refuses the commands of a lower epoch than the highest that it has seen. Other controllers have epoch 0, and
+    send the command as it is.
+    """
     return _EPOCH_WRAPPER_PREFIX + epoch.to_bytes(8, "big") + command if epoch else command
 
 
 def wrap_with_identity(identity: int, command: bytes) -> bytes:
-    """Wrap a command for only the group with this identity: `[32, identity as 8 bytes, command]`. An epoch goes around it."""
+    """Wrap a command for only the group with this identity: `[32, identity as 8 bytes, command]`. An epoch goes around
+    it."""
     return _IDENTITY_WRAPPER_PREFIX + identity.to_bytes(8, "big") + command
 
 
@@ -729,8 +731,8 @@ def _pack_transaction(command: Transact) -> list[list[Any]]:
 
 
 def decode_command(data: bytes) -> Command:
-    """Decode a command. Raises `CodecError`, and `TooLarge` if something is over its limit. An epoch and an identity are
-    left out."""
+    """Decode a command. Raises `CodecError`, and `TooLarge` if something is over its limit. An epoch and an identity
+    are left out."""
     return _decode_plain_put(data) or _decode_wrapped(data)
 
 

@@ -45,8 +45,8 @@ def decode_puts(data: bytes) -> Transact | None:
     at += 2
     try:
         while True:
-            # A CBOR byte string begins with 0x40 plus a length below 24, with 0x58 and one byte of length, or with 0x59 and
-            # two. That is written out for the key and for the value, to save two calls for each put.
+            # A CBOR byte string begins with 0x40 plus a length below 24, with 0x58 and one byte of length, or with 0x59
+            # and two. That is written out for the key and for the value, to save two calls for each put.
             key_head = data[at]
             if 0x40 <= key_head < 0x58:
                 begin = at + 1

@@ -39,8 +39,8 @@ _UINT64_MAX = (1 << 64) - 1
 
 @dataclass(slots=True)
 class Reply:
-    """A reply with a known code, and as many fields as belong to it. `fields` is without the tick; `tick` is None if there
-    is none. It is not frozen, because then it would take three times as long to make."""
+    """A reply with a known code, and as many fields as belong to it. `fields` is without the tick; `tick` is None if
+    there is none. It is not frozen, because then it would take three times as long to make."""
 
     code: Code
     fields: tuple[Any, ...]
@@ -53,7 +53,8 @@ class Reply:
 
 
 def reply_array(body: Any) -> list[Any]:
-    """Return the array in a reply's body. The body of a reply to WRITE may be the bytes from the log. Raises `CodecError`."""
+    """Return the array in a reply's body. The body of a reply to WRITE may be the bytes from the log. Raises
+    `CodecError`."""
     return checked_array(loads(body) if type(body) is bytes else body)
 
 
@@ -168,7 +169,8 @@ def level_in(reply: Any) -> int:
 
 
 def controllers_in(reply: list[Any]) -> tuple[str, ...]:
-    """Return the addresses of the controllers in a reply to PEER_INFO. A peer without a disk names them in its refusal."""
+    """Return the addresses of the controllers in a reply to PEER_INFO. A peer without a disk names them in its
+    refusal."""
     match reply:
         case [Code.REFUSED, _, [_, _, _, _, controllers, _]]:
             return checked_addresses(controllers)
@@ -441,8 +443,8 @@ class ShardPage(NamedTuple):
 
 
 class Holding(NamedTuple):
-    """A shard's record in the reply to LIST_SHARDS. `state` is a `shardkv.machine.shards.State`, `brought_by` the change
-    that brought its rows, and `gid` the group that it went to."""
+    """A shard's record in the reply to LIST_SHARDS. `state` is a `shardkv.machine.shards.State`, `brought_by` the
+    change that brought its rows, and `gid` the group that it went to."""
 
     state: int
     num: int
@@ -457,8 +459,8 @@ class Holding(NamedTuple):
 
 
 class Holdings(NamedTuple):
-    """The reply to LIST_SHARDS: the group's epoch, the shards that were ever there, and the addresses of the groups that
-    they went to."""
+    """The reply to LIST_SHARDS: the group's epoch, the shards that were ever there, and the addresses of the groups
+    that they went to."""
 
     epoch: int
     shards: dict[int, Holding]

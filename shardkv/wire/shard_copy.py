@@ -18,8 +18,8 @@ class Summary(NamedTuple):
     """What a frozen shard contains. The source sends it, and the target compares its copy with it.
 
     `size` counts the bytes of all keys and values. `hash` and `session_hash` are sums over all rows and all sessions,
-    so they do not depend on the order. `changes`, `removed`, `time_ms` and `floor` are those of the shard's record. `last` is
-    the last position, b"" if the shard is empty. Send it with `pack_summary`.
+    so they do not depend on the order. `changes`, `removed`, `time_ms` and `floor` are those of the shard's record.
+    `last` is the last position, b"" if the shard is empty. Send it with `pack_summary`.
     """
 
     rows: int

@@ -1,4 +1,5 @@
-"""`python -m tests.crashes`: crash the controllers at every moment of a join, a leave, a cancelled change and a snapshot."""
+"""`python -m tests.crashes`: crash the controllers at every moment of a join, a leave, a cancelled change and a
+snapshot."""
 
 from __future__ import annotations
 
@@ -33,8 +34,8 @@ VICTIMS = ("leader", "follower", "all")
     "--jobs", type=click.IntRange(1), default=os.cpu_count() or 1, help="Processes. Default: one for each core."
 )
 def crashes(changes: tuple[str, ...], **options: Any) -> None:
-    """Crash the leader of three simulated controllers, a follower, and all three, at every named point and every message of
-    a change. The exit code is 1 if a check fails after a crash, and 3 if one fails without a crash."""
+    """Crash the leader of three simulated controllers, a follower, and all three, at every named point and every
+    message of a change. The exit code is 1 if a check fails after a crash, and 3 if one fails without a crash."""
     if options["bug"]:
         plant(BUGS[options["bug"]])
     from tests.crashes.change_run import run_change

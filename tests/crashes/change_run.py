@@ -1,7 +1,7 @@
 """One change of the configuration in a small simulated cluster, with at most one crash, and the checks after it.
 
-A *moment* is a controller at a named point, or the arrival of a message, request or reply that a controller has sent or gets.
-The crash comes before the controller goes on, and before the receiver sees the message.
+A *moment* is a controller at a named point, or the arrival of a message, request or reply that a controller has sent or
+gets. The crash comes before the controller goes on, and before the receiver sees the message.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import run_virtual
 
 PATIENCE_S = 0.5
-"""The caller's deadline. If all three controllers crash, they come back only after it: then the caller hears `Maybe`."""
+"""The caller's deadline. If all three controllers crash, they come back only after it: then the caller hears
+`Maybe`."""
 DOWN_S = 0.2
 END_S = 30.0
 """How long the controllers may take to end the change and clean up."""
@@ -42,7 +43,8 @@ WRITE_S = 0.02
 """The deadline of a write during the change. The client would ask for a frozen shard again and again."""
 PAGE_BYTES = 400
 LAST_KEY = b"z" * 200
-"""A key that begins so makes its shard larger than a page, so it moves live. All later writes come before it, as patches."""
+"""A key that begins so makes its shard larger than a page, so it moves live. All later writes come before it, as
+patches."""
 LIMITS = NodeLimits(flush_idle_s=0.08)
 """So that snapshots are written in the middle of the change."""
 

@@ -1,5 +1,5 @@
-"""A crash at each moment of a change. The change is played once, and at each moment the process forks for each crash: so all
-runs are the same up to there, and the way there is paid only once."""
+"""A crash at each moment of a change. The change is played once, and at each moment the process forks for each crash:
+so all runs are the same up to there, and the way there is paid only once."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ class Sweep:
             raise RuntimeError(f"the {change} plays differently with the same seed")
 
     def _ended(self, result: ChangeRun | str) -> None:
-        """A fork must not let Trio shut down: that would spoil the epoll object which all forks share. And the first process
-        must wait for its forks before: one of them could take the event that wakes Trio for its end."""
+        """A fork must not let Trio shut down: that would spoil the epoll object which all forks share. And the first
+        process must wait for its forks before: one of them could take the event that wakes Trio for its end."""
         if self._answer is not None:
             os.write(self._answer, json.dumps(["", result] if isinstance(result, str) else [result.told, ""]).encode())
             os._exit(0)

@@ -274,7 +274,8 @@ def peers(*gids: int) -> dict[int, dict[str, str]]:
 
 
 class Rig:
-    """The controllers' store and any number of groups: `rig[gid]`. Set `shards` and `solo.level` before the first use."""
+    """The controllers' store and any number of groups: `rig[gid]`. Set `shards` and `solo.level` before the first
+    use."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery

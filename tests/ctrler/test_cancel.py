@@ -268,7 +268,8 @@ def test_a_group_that_is_switched_off_holds_up_no_deletes_elsewhere() -> None:
 def test_a_shard_that_is_refused_again_and_again_is_copied_after_longer_and_longer_pauses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its source says that it has other rows than it sends. The change can be cancelled: the target forgets the copy."""
+    """Its source says that it has other rows than it sends. The change can be cancelled: the target forgets the
+    copy."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
         copies = 0

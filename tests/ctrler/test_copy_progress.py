@@ -65,7 +65,8 @@ def sent(copy, page, at=None):
 
 
 def answers(copy):
-    """What can come of the action without a fault. Clients may write at any speed, even until the source's notes overflow."""
+    """What can come of the action without a fault. Clients may write at any speed, even until the source's notes
+    overflow."""
     match copy.action:
         case Action.PROBE | Action.RECHECK:
             return [event("probed", copy.position)]
@@ -90,7 +91,8 @@ def answers(copy):
 
 
 def faults(copy):
-    """Another controller has changed the position, the source has lost its notes, there is no room, or the copy is wrong."""
+    """Another controller has changed the position, the source has lost its notes, there is no room, or the copy is
+    wrong."""
     match copy.action:
         case Action.PROBE | Action.RECHECK | Action.RESTART:
             return [event("probed", position) for position in POSITIONS]

@@ -30,7 +30,8 @@ pytestmark = pytest.mark.virtual
 
 
 def after_the_return(body):
-    """Group 2 was given up, and group 1 has its keys. `body` gets the old cluster, which runs again, and the new one."""
+    """Group 2 was given up, and group 1 has its keys. `body` gets the old cluster, which runs again, and the new
+    one."""
 
     async def whole(old, stack):
         old.store.crash()

@@ -1,4 +1,5 @@
-"""Records, arguments and replies of the controllers: the largest that fit are taken, and all others refused in one line."""
+"""Records, arguments and replies of the controllers: the largest that fit are taken, and all others refused in one
+line."""
 
 from functools import partial
 from random import Random

@@ -92,8 +92,8 @@ def test_without_a_key_the_last_group_leaves_and_one_that_comes_later_serves() -
 
 @pytest.mark.medium
 def test_who_finishes_a_given_up_change_later_gives_it_up_too() -> None:
-    """The first controller dies with the decision in the history and nothing kept yet; then the key goes. For the one that
-    comes later all shards freeze, and yet they must be served again."""
+    """The first controller dies with the decision in the history and nothing kept yet; then the key goes. For the one
+    that comes later all shards freeze, and yet they must be served again."""
 
     async def body(cluster: SimCluster, controller: Controller, empty: ShardConfig) -> None:
         client = cluster.client()

@@ -1,4 +1,5 @@
-"""Empty is never taken for new: not a group with the number of a living one, and not controllers that wait for their keys."""
+"""Empty is never taken for new: not a group with the number of a living one, and not controllers that wait for their
+keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Controllers on a network that drops one frame in ten without a word, delays and reorders the others: how long clients wait.
+"""Controllers on a network that drops one frame in ten without a word, delays and reorders the others: how long clients
+wait.
 
 In virtual time, with the conditions of `bench controllers --networks unreliable`.
 """

@@ -63,8 +63,8 @@ def record_of(peer: SimPeer) -> ShardRecord:
 
 @pytest.mark.medium
 def test_a_copy_goes_on_beside_a_peer_of_the_source_that_never_heard_of_the_freeze() -> None:
-    """The source's leader dies in the middle of the copy; the peer that is asked next has been cut off from the others since
-    before the freeze. Any peer that has applied it gives the pages, also without a leader."""
+    """The source's leader dies in the middle of the copy; the peer that is asked next has been cut off from the others
+    since before the freeze. Any peer that has applied it gives the pages, also without a leader."""
 
     async def body(world: SimWorld) -> None:
         source, target = (SimGroup(world, gid, 3, lambda: GroupMachine(1), level=HIGHEST_LEVEL) for gid in (1, 2))

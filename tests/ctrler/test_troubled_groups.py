@@ -109,7 +109,8 @@ async def test_the_first_change_creates_no_shard_while_a_copy_from_a_folder_is_u
 @pytest.mark.parametrize("silent", [0, 1])
 @on_fakes
 async def test_a_join_during_a_copy_from_a_folder_is_told_to_let_the_copy_finish(rig, silent):
-    """`up --from` has installed one of the two shards of group 2. A rebuild would publish a cluster without the others."""
+    """`up --from` has installed one of the two shards of group 2. A rebuild would publish a cluster without the
+    others."""
     rig[2].box.do(Install(1, 1, EMPTY_SUMMARY))
     rig[2].down = bool(silent)
     join = await rig.begin(rig.controller(used_groups=()).join, at(1, 2), wait_s=12)

@@ -48,7 +48,8 @@ def command(bounds):
 
 
 def main(arguments):
-    """Run each search in a process of its own, which frees its memory. Returns the exit code of the first that fails."""
+    """Run each search in a process of its own, which frees its memory. Returns the exit code of the first that
+    fails."""
     codes = []
     for number, bounds in enumerate(LARGE, 1):
         print(f"{number} of {len(LARGE)}: python -m tests.explore {bounds}", flush=True)

@@ -59,7 +59,8 @@ class Past:
         return (self.committed[: peer.base.index] + peer.entries)[: len(self.committed)] == self.committed
 
     def excuses(self, peer):
-        """Whether this peer may refuse to start with a damaged log: no leader that could fill it is elected without it."""
+        """Whether this peer may refuse to start with a damaged log: no leader that could fill it is elected without
+        it."""
         memberships = self.members, peer.members, peer.agreed
         is_needed = any(one.is_voter(peer.me) and one.quorum == len(one.voters) for one in memberships)
         return is_needed and peer.failure.startswith(REFUSES)
@@ -74,7 +75,8 @@ def _members_after(entries):
 
 
 def unavailable(state, limits):
-    """Yield a `Violation` for each set of peers that is owed availability, but would not serve if only it ran from now on."""
+    """Yield a `Violation` for each set of peers that is owed availability, but would not serve if only it ran from now
+    on."""
     for size in range(state.past.members.quorum, len(state.peers) + 1):
         for running in combinations(state.peers, size):
             if violation := _verdict(state.past, running, limits):
@@ -82,8 +84,8 @@ def unavailable(state, limits):
 
 
 def _premise(past, running, limits):
-    """Return why these peers are owed availability, or "" if they are not. `limits` names cases in which it is not owed,
-    but is demanded all the same, to show that they are real."""
+    """Return why these peers are owed availability, or "" if they are not. `limits` names cases in which it is not
+    owed, but is demanded all the same, to show that they are real."""
     if len({one.me for one in running}) < len(running) or any(one.is_older for one in running):
         return ""
 
@@ -117,7 +119,8 @@ def _verdict(past, running, limits):
 
 
 def _check_serving(past, peers, writes=True):
-    """Raise `Violation` unless one of these peers leads and has filled the others, also after one more write and read."""
+    """Raise `Violation` unless one of these peers leads and has filled the others, also after one more write and
+    read."""
     for one in sorted(peers, key=lambda one: not one.leads):
         past = past.after(one)
     leader = max((one for one in peers if one.leads), key=lambda one: one.term, default=None)
@@ -147,7 +150,8 @@ def _fair_run(peers):
 
 @cache
 def _round(running):
-    """Each leader talks with all, and steps down if it has heard no majority. While nobody leads, all time out in turn."""
+    """Each leader talks with all, and steps down if it has heard no majority. While nobody leads, all time out in
+    turn."""
     peers = list(running)
     for a in range(len(peers)):
         heard = []

@@ -38,8 +38,8 @@ class Disk:
 
     @cache  # noqa: B019
     def started(self, alone, damaged):
-        """Return the disk after a start, and what the core begins with. `damaged` is the index of an entry that cannot be
-        read, or 0. All starts get the same number, since otherwise no restart would lead to a known state."""
+        """Return the disk after a start, and what the core begins with. `damaged` is the index of an entry that cannot
+        be read, or 0. All starts get the same number, since otherwise no restart would lead to a known state."""
         engines = self._open()
         if damaged:
             engines["log"].disk.corrupt("entries", storage.index_key(damaged))

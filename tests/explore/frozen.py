@@ -1,7 +1,7 @@
 """Immutable copies of a peer's objects, in which equal copies are one object.
 
-The search continues from these copies, and also compares them. They have every field that the objects have, so a new field
-of the core takes part in the search without a change here. What the search cannot handle raises `NotModelled`.
+The search continues from these copies, and also compares them. They have every field that the objects have, so a new
+field of the core takes part in the search without a change here. What the search cannot handle raises `NotModelled`.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ TIMES = {
     "Progress": "heard moved took_s lease_from goal probe_sent inflight",
     "ReadRound": "begun",
 }
-"""The fields that hold a time. The clock of the search stands still, so no timer expires unless an input in `peer.py` lets
-it. Add a new field here after you have given it such an input, or have listed it as not modelled on the search's page."""
+"""The fields that hold a time. The clock of the search stands still, so no timer expires unless an input in `peer.py`
+lets it. Add a new field here after you have given it such an input, or have listed it as not modelled on the search's
+page."""
 
 _NO_FLOAT = frozenset({int, bool, str, bytes, type(None), type})
 _CONTAINERS = frozenset({list, deque, set, dict})
@@ -36,8 +37,8 @@ _without_float = {}
 
 
 class Shape:
-    """A class, the names of an object's fields or a dict's keys, and the classes of their values. Copying is much of the
-    search's work, so all that follows from these is worked out once."""
+    """A class, the names of an object's fields or a dict's keys, and the classes of their values. Copying is much of
+    the search's work, so all that follows from these is worked out once."""
 
     def __init__(self, kind, names, kinds):
         self.kind, self.names, self.copies = kind, names, {}
@@ -64,7 +65,8 @@ class Frozen:
 
 
 def _has_float(value):
-    """Whether this is a float, or a container or an immutable value with one. Mutable objects check their own fields."""
+    """Whether this is a float, or a container or an immutable value with one. Mutable objects check their own
+    fields."""
     kind = type(value)
     if kind in _NO_FLOAT or id(value) in _without_float:
         return False

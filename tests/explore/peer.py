@@ -1,7 +1,7 @@
 """One peer of the search: the real core, its disk, and what a node does with the core's effects.
 
-The clock stands still. A timer expires only as an input, and every earlier moment is long ago. Equal peers are one `Peer`,
-which remembers what each input does to it, so the core runs only once for each pair of a peer and an input.
+The clock stands still. A timer expires only as an input, and every earlier moment is long ago. Equal peers are one
+`Peer`, which remembers what each input does to it, so the core runs only once for each pair of a peer and an input.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class Node:
         state.quiet_until, state.incarnation = LONG_AGO, None if self.is_older else self.incarnation
 
     def switch_program(self):
-        """Restart with the other program. That of 0.8.0 campaigns although its disk is superseded, and judges every message
-        by the latest membership."""
+        """Restart with the other program. That of 0.8.0 campaigns although its disk is superseded, and judges every
+        message by the latest membership."""
         self.is_older = not self.is_older
         self.restart()
 
@@ -164,7 +164,8 @@ class Node:
         self.is_slow = is_slow
 
     def compact(self, keeps):
-        """Store a snapshot, and let the log begin after it. With `keeps`, old entries stay on the disk for other peers."""
+        """Store a snapshot, and let the log begin after it. With `keeps`, old entries stay on the disk for other
+        peers."""
         state = self._state
         if state.applied == state.log.base.index or self.is_slow:
             return False
@@ -184,8 +185,8 @@ class Node:
         raise AssertionError(text)
 
     def rest(self):
-        """No message is under way any more, so counters and times can begin again. Otherwise no two states would be equal.
-        Only this method and the end of `run` leave anything out of a state, and the search's page lists what."""
+        """No message is under way any more, so counters and times can begin again. Otherwise no two states would be
+        equal. Only this method and the end of `run` leave anything out of a state, and the search's page lists what."""
         state, saves, role = self._state, self._state.durability, self._state.role
         state.terms_without_leader = state.keep_from = 0
         state.voters, state.loss.gives_way_until = {}, LONG_AGO
@@ -222,7 +223,8 @@ class Node:
     # --- effects -----------------------------------------------------------------------------------------------------
 
     def run(self, name, *args):
-        """Take one input, and carry out its effects. Returns the envelopes, and the disk that an operator may make now."""
+        """Take one input, and carry out its effects. Returns the envelopes, and the disk that an operator may make
+        now."""
         before = invariants.capture_core(self.core)
         if getattr(self, name)(*args) is False:
             return None
@@ -294,7 +296,8 @@ class Node:
 
 
 class Outcome(NamedTuple):
-    """What an input leads to. `sent` has pairs of a receiver and a `Message`; `made` is the peer with a new disk, if any."""
+    """What an input leads to. `sent` has pairs of a receiver and a `Message`; `made` is the peer with a new disk, if
+    any."""
 
     peer: Peer
     sent: tuple
@@ -328,8 +331,8 @@ class Peer:
         self.has_reads = node.reads > 0
 
     def do(self, *given):
-        """Return the `Outcome` of an input, which is the name of a method of `Node` and its arguments. Returns None if the
-        input cannot happen, or is dropped."""
+        """Return the `Outcome` of an input, which is the name of a method of `Node` and its arguments. Returns None if
+        the input cannot happen, or is dropped."""
         if (found := self._outcomes.get(given, self)) is self:
             found = self._outcomes[given] = None if self.failure else self._run(given)
         return found

@@ -34,8 +34,9 @@ class State(NamedTuple):
 
 
 def first_state(voters, level, config, prelude, older):
-    """Return a group in which peer 0 leads, and all voters know that its entries are committed. Peer 0 has got the inputs in
-    `prelude`. A disk that was made for one of them is still empty. The voters in `older` run the program of 0.8.0."""
+    """Return a group in which peer 0 leads, and all voters know that its entries are committed. Peer 0 has got the
+    inputs in `prelude`. A disk that was made for one of them is still empty. The voters in `older` run the program of
+    0.8.0."""
     members = Membership(tuple(Member(peer, FIRST) for peer in range(voters)), level=level)
     peers = tuple(
         start(peer, FIRST, config, storage.init_log_of_new_voter, members, voters == 1) for peer in range(voters)
@@ -59,7 +60,8 @@ def _spend(left, cost):
 
 @cache
 def _with_budget(known, left):
-    """Return the budgets with which a state was reached, and `left` too. None if one of them allows all that it does."""
+    """Return the budgets with which a state was reached, and `left` too. None if one of them allows all that it
+    does."""
     return None if any(all(map(ge, one, left)) for one in known) else (*known, left)
 
 
@@ -72,7 +74,8 @@ class Search:
         self.costs = set()
         self.seen = {first: (budget,)}
         self.waiting = deque([(first, budget, 0, None, None)])
-        """Each visit has a state, the budget that is left, the depth, and the visit and the step that have led to it."""
+        """Each visit has a state, the budget that is left, the depth, and the visit and the step that have led to
+        it."""
 
     def visit_next(self):
         """Check one state, and queue those that follow it. Yields each `Violation` with the steps that lead to it."""

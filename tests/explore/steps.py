@@ -1,7 +1,7 @@
 """The coarse steps of the search, and the bounds on them.
 
-A state has a `Peer` for each disk that was ever made. No peer is marked as down or cut off: that is a peer which no step
-picks. So the old disk of a replaced peer may come back at any time.
+A state has a `Peer` for each disk that was ever made. No peer is marked as down or cut off: that is a peer which no
+step picks. So the old disk of a replaced peer may come back at any time.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class Step(NamedTuple):
     peers: tuple[Peer, ...]
     made: Peer | None = None
     held: tuple | None = None
-    """A message that this step delays: the places of its receiver and its sender, the `Sender`, and the `Message`. It is
-    empty if the step delivers that message."""
+    """A message that this step delays: the places of its receiver and its sender, the `Sender`, and the `Message`. It
+    is empty if the step delivers that message."""
 
 
 class Moment(NamedTuple):
@@ -60,7 +60,8 @@ class Moment(NamedTuple):
 @cache
 def talk(one, two, *given):
     """Give `one` an input, and let the two exchange messages until they are quiet. Messages to other peers are lost.
-    Returns the moment before each message, and the end. A leader repeats its heartbeat for as long as that has an effect."""
+    Returns the moment before each message, and the end. A leader repeats its heartbeat for as long as that has an
+    effect."""
     if (first := one.do(*given)) is None:
         return (Moment(one, two, None, None, False),)
     pair, made, is_heard, moments = [first.peer, two], first.made, False, []
@@ -79,8 +80,8 @@ def talk(one, two, *given):
 
 @cache
 def election(candidate, voters, rounds=2):
-    """Let a peer time out. Only its requests to these voters arrive, and their replies. The first round is the pre-vote.
-    Returns the candidate and the voters afterwards."""
+    """Let a peer time out. Only its requests to these voters arrive, and their replies. The first round is the
+    pre-vote. Returns the candidate and the voters afterwards."""
     if (first := candidate.do("time_out")) is None:
         return candidate, *voters
     candidate, sent, voters = first.peer, first.sent, list(voters)

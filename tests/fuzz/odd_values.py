@@ -1,7 +1,8 @@
 """`python -m tests.fuzz.odd_values` prints how input with values of wrong types is answered, one line for each input.
 
-Every value in the examples of the fuzzer, and in calls that read, is replaced by values of other types. The answer must be
-one of our errors. `make fast` may not change any line: compiled code checks types by itself, and would raise `TypeError`.
+Every value in the examples of the fuzzer, and in calls that read, is replaced by values of other types. The answer must
+be one of our errors. `make fast` may not change any line: compiled code checks types by itself, and would raise
+`TypeError`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What is fuzzed: each place where bytes from outside are read.
 
-A target must read its input or raise the error that its callers expect; anything else is a finding, whose input belongs into
-`FINDINGS`.
+A target must read its input or raise the error that its callers expect; anything else is a finding, whose input belongs
+into `FINDINGS`.
 """
 
 from __future__ import annotations
@@ -187,8 +187,9 @@ def serving_machine(shards: int) -> tuple[GroupMachine, MemoryEngine]:
 
 
 def _machine(data: bytes) -> None:
-    """Calls for a state machine, 10 ms apart: a byte for the method, then a command or the arguments of a read. The machine
-    must reply to all of them. A command that makes it raise would end all peers of its group, also after each restart."""
+    """Calls for a state machine, 10 ms apart: a byte for the method, then a command or the arguments of a read. The
+    machine must reply to all of them. A command that makes it raise would end all peers of its group, also after each
+    restart."""
     machine, engine = serving_machine(2)
     with engine.write() as txn:
         for number, call in enumerate(filter(None, data.split(NEXT))):
@@ -207,7 +208,8 @@ def _machine(data: bytes) -> None:
 
 
 def _redis(data: bytes) -> None:
-    """What a Redis client sends. The first byte says whether it has proved a token, and in what pieces the rest arrives."""
+    """What a Redis client sends. The first byte says whether it has proved a token, and in what pieces the rest
+    arrives."""
     pieces, known = divmod(data[0] if data else 0, 2)
     commands = _redis_commands(data[1:], pieces + 1, known=bool(known))
     assert commands == _redis_commands(data[1:], len(data) + 1, known=bool(known)), "the pieces make a difference"
@@ -277,8 +279,8 @@ def _export(data: bytes) -> None:
 
 
 def _backup(data: bytes) -> None:
-    """Frames, each as its kind and its body, are restored into three shards. Lengths and checksums are added. So are the
-    trailer's hash and, after "s" in place of "S", the totals of the shard's rows: no fuzzer finds those."""
+    """Frames, each as its kind and its body, are restored into three shards. Lengths and checksums are added. So are
+    the trailer's hash and, after "s" in place of "S", the totals of the shard's rows: no fuzzer finds those."""
     file = BytesIO()
     writer = file_frames.FrameWriter(file, backup.MAGIC)
     parts = [(part[:1], part[1:]) for part in data.split(NEXT) if part]
@@ -337,7 +339,8 @@ def _data_file(data: bytes) -> None:
 
 
 def _data_file_example(free_root: int) -> bytes:
-    """A file with small pages, after two commits. Page 2 says that page 3 was freed, and page 4 is a branch above it."""
+    """A file with small pages, after two commits. Page 2 says that page 3 was freed, and page 4 is a branch above
+    it."""
     size, nothing = 256, (1 << 64) - 1
 
     def meta(slot: int, txnid: int, free_root: int, main_root: int) -> bytes:

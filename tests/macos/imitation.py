@@ -1,4 +1,5 @@
-"""Makes this Python behave like that of macOS in the ways listed here. Each Python under `imitate` loads it at its start.
+"""Makes this Python behave like that of macOS in the ways listed here. Each Python under `imitate` loads it at its
+start.
 
 * The names that only Linux has are gone, also from the C library.
 * A Unix socket refuses SOCK_SEQPACKET, holds 8 KiB, and cannot be shut down once its other end is closed.

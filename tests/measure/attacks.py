@@ -305,7 +305,8 @@ class Tokens(NamedTuple):
 
 
 class Round(NamedTuple):
-    """What was seen during one attack. `answered` counts the requests of all programs at the peer's own port, per second."""
+    """What was seen during one attack. `answered` counts the requests of all programs at the peer's own port, per
+    second."""
 
     p99_ms: float
     failed: int

@@ -1,9 +1,9 @@
 """What a Python program gets, beside what it would use instead: `make compare`.
 
-A group of three peers is compared with three members of etcd through aetcd, and a folder with SQLite and bare LMDB. The part
-`shared` has four processes on one store, beside SQLite, diskcache, and one process on an exclusive store. The part
-`bulk` loads, scans, backs up, copies and restores much data, beside etcd. All take turns on one disk, and sync every write.
-A ratio is the median of the ratios of the rounds, with the least and the greatest.
+A group of three peers is compared with three members of etcd through aetcd, and a folder with SQLite and bare LMDB. The
+part `shared` has four processes on one store, beside SQLite, diskcache, and one process on an exclusive store. The part
+`bulk` loads, scans, backs up, copies and restores much data, beside etcd. All take turns on one disk, and sync every
+write. A ratio is the median of the ratios of the rounds, with the least and the greatest.
 """
 
 import argparse
@@ -147,7 +147,8 @@ def slowest_put_row(pair: Pair, rounds: list[dict[Turn, list[float]]]) -> str:
 
 
 def bulk_rows(size: Size, ours: list[Steps], etcd: list[Steps]) -> Iterator[str]:
-    """The lines of the table, from the turns of all rounds. A figure that a step does not have leaves its cell empty."""
+    """The lines of the table, from the turns of all rounds. A figure that a step does not have leaves its cell
+    empty."""
     forms = {"cpu_s": ".1f", "command_mb": ".0f", "peer_mb": ".0f", "share": ".0%"}
     for step in ours[0]:
         speeds, other = ([size.megabytes / turn[step]["seconds"] for turn in turns] for turns in (ours, etcd))
@@ -162,7 +163,8 @@ def bulk_rows(size: Size, ours: list[Steps], etcd: list[Steps]) -> Iterator[str]
 
 
 def compare_bulk(place: Path, sizes: list[Size], rounds: int, calm_s: float) -> None:
-    """Print the table. Each turn has new servers, and who goes first alternates. For `calm_s`, see `compare_bulk.shares`."""
+    """Print the table. Each turn has new servers, and who goes first alternates. For `calm_s`, see
+    `compare_bulk.shares`."""
     need_aetcd()
     if not (shutil.which("etcd") and shutil.which("etcdctl")):
         raise BenchError("etcd or etcdctl is not installed: Debian's packages etcd-server and etcd-client have them")

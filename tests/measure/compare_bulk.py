@@ -1,9 +1,10 @@
-"""One turn of the part `bulk` of `tests.measure.compare`, in a process of its own. Prints the figures of each step as JSON.
+"""One turn of the part `bulk` of `tests.measure.compare`, in a process of its own. Prints the figures of each step as
+JSON.
 
 `python -m tests.measure.compare_bulk ours|etcd DIRECTORY_ARGUMENT MB VALUE_BYTES CALM_S`
 
-Each step is timed as its user sees it, with the start of its commands. etcd moves no shards, so our move stands beside its
-new member, although that makes one copy and a move three.
+Each step is timed as its user sees it, with the start of its commands. etcd moves no shards, so our move stands beside
+its new member, although that makes one copy and a move three.
 """
 
 import asyncio
@@ -79,7 +80,8 @@ class Meter:
 
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
-        """Adds its time, the processor time of all who take part, and the peak memory of the command and of any peer."""
+        """Adds its time, the processor time of all who take part, and the peak memory of the command and of any
+        peer."""
         before, peaks, over = self._peers(), dict[str, float](), threading.Event()
 
         def look() -> dict[int, Usage]:

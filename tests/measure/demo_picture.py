@@ -1,4 +1,5 @@
-"""Draw the picture of docs/internals/lab-5d.md: `python -m tests.measure.demo_picture [FILE]`, by default `docs/demo.svg`.
+"""Draw the picture of docs/internals/lab-5d.md: `python -m tests.measure.demo_picture [FILE]`, by default
+`docs/demo.svg`.
 
 It runs the demo on a terminal, and draws what that prints. If the demo fails, the picture stays as it is.
 """

@@ -1,8 +1,8 @@
 """Measure the figures of the pages again, and write them there: `make figures`, or `make figures ARGS="bulk recovery"`.
 
-On its page, a table stands between `<!-- figures: NAME -->` and `<!-- end -->`. It is written as soon as it is measured, with
-its command, the version and the machine. So are the figures that the README takes from the tables.
-If a command fails, its table stays as it is, the others go on, and the exit code is 1.
+On its page, a table stands between `<!-- figures: NAME -->` and `<!-- end -->`. It is written as soon as it is
+measured, with its command, the version and the machine. So are the figures that the README takes from the tables. If a
+command fails, its table stays as it is, the others go on, and the exit code is 1.
 """
 
 import argparse

@@ -1,8 +1,8 @@
 """Turns a second of one busy lock, beside etcd's: `python -m tests.measure.locks [SECONDS]`. Prints a table.
 
 Tasks of asyncio share one client. Each takes the lock, releases it at once, and asks again. etcd's lock is its own lock
-service, which has a queue too, with one lease for each task. The exit code is 1 if 100 waiters get less than half the turns
-of one.
+service, which has a queue too, with one lease for each task. The exit code is 1 if 100 waiters get less than half the
+turns of one.
 """
 
 import asyncio

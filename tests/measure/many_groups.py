@@ -1,11 +1,11 @@
 """What many groups and shards cost in the simulator: `python -m tests.measure.many_groups [GROUPS:SHARDS ...]`.
 
-It prints a Markdown table. A cell has the calls, the bytes, the processor time of all peers together, and in brackets the
-virtual seconds. The bytes are those of calls and replies, and of the controllers' Raft. The processor time includes the
-heartbeats of all groups in these seconds.
+It prints a Markdown table. A cell has the calls, the bytes, the processor time of all peers together, and in brackets
+the virtual seconds. The bytes are those of calls and replies, and of the controllers' Raft. The processor time includes
+the heartbeats of all groups in these seconds.
 
-Groups have three peers. Only real peers answer `status`, so the last rows are from a second cluster on simulated TCP, whose
-groups have one peer.
+Groups have three peers. Only real peers answer `status`, so the last rows are from a second cluster on simulated TCP,
+whose groups have one peer.
 """
 
 from __future__ import annotations

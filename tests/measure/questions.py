@@ -1,4 +1,5 @@
-"""The CPU time of the common questions of `inspect`, beside a bare decoder: `python -m tests.measure.questions [WRITES]`."""
+"""The CPU time of the common questions of `inspect`, beside a bare decoder:
+`python -m tests.measure.questions [WRITES]`."""
 
 import subprocess
 import sys

@@ -1,10 +1,10 @@
 """Real processes with default settings, on links of 2 Mbit/s: `python -m tests.measure.slow_links [large|small]`.
 
-A cluster gets 5 MB, as five puts of 1 MB (large) or by `put_many` in values of 1 kB (small). Then come a scan, a backup,
-a new peer, and a move of all shards. All that is done twice, behind the proxy: without a limit, and with 2 Mbit/s from each
-machine to each other one. The exit code is 1 if a step on the slow links causes an election, or if a link carries more than
-1.3 times what it carries without a limit. The two clusters have different leaders, so the busiest link is compared with the
-busiest, and so on. Links that carry only heartbeats are left out.
+A cluster gets 5 MB, as five puts of 1 MB (large) or by `put_many` in values of 1 kB (small). Then come a scan, a
+backup, a new peer, and a move of all shards. All that is done twice, behind the proxy: without a limit, and with 2
+Mbit/s from each machine to each other one. The exit code is 1 if a step on the slow links causes an election, or if a
+link carries more than 1.3 times what it carries without a limit. The two clusters have different leaders, so the
+busiest link is compared with the busiest, and so on. Links that carry only heartbeats are left out.
 
 "stall" is the longest time for which the proxy got no processor. From about 0.3 s on, that alone can cause an election.
 """
@@ -142,7 +142,8 @@ def both_costs(values: str) -> tuple[dict[str, Cost], dict[str, Cost]]:
 
 
 def main(kinds: list[str]) -> int:
-    """Print a table, and each step's details to the standard error. The kinds run at the same time: they mostly wait."""
+    """Print a table, and each step's details to the standard error. The kinds run at the same time: they mostly
+    wait."""
     with ProcessPoolExecutor(len(kinds)) as pool:
         found = list(pool.map(both_costs, kinds))
     failed = False

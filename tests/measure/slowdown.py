@@ -1,6 +1,7 @@
 """Compare the CPU time of everyday work with the last release: `make slowdown`.
 
-Both versions are installed from wheels and take turns. The exit code is 1 if the median ratio of a row exceeds the limit.
+Both versions are installed from wheels and take turns. The exit code is 1 if the median ratio of a row exceeds the
+limit.
 """
 
 import argparse

@@ -1,9 +1,10 @@
 """Does anything grow without bound? `python -m tests.measure.steady [MINUTES [PUTS_PER_S]]`, an hour of 500
 puts/s by default.
 
-A group of three is given puts to a fixed set of keys, at a fixed rate. Each minute: the puts so far, and of the peer that
-has the most its memory, what `state/` uses, the entries of the log in memory, its files on the disk, all in MB. Before the
-first minute and after the last one the group is killed under load and started again: seconds to the first get.
+A group of three is given puts to a fixed set of keys, at a fixed rate. Each minute: the puts so far, and of the peer
+that has the most its memory, what `state/` uses, the entries of the log in memory, its files on the disk, all in MB.
+Before the first minute and after the last one the group is killed under load and started again: seconds to the first
+get.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Make random small mistakes in the main path, one at a time, and say which of them the tests notice.
 
-Only tests that reach the line run, the cheapest first: `make coverage` records which those are. No file changes, so peers in
-processes of their own run without the mistake. A survivor is a missing test, needless code, or a change without effect.
+Only tests that reach the line run, the cheapest first: `make coverage` records which those are. No file changes, so
+peers in processes of their own run without the mistake. A survivor is a missing test, needless code, or a change
+without effect.
 
 Exit code: 0 if all mistakes were noticed, 1 if not, 2 if nothing could be tried or a test fails without a mistake.
 """

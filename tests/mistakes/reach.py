@@ -1,4 +1,5 @@
-"""Which tests reach which lines. `make coverage` runs this module: it adds the run to the record, and prints the report.
+"""Which tests reach which lines. `make coverage` runs this module: it adds the run to the record, and prints the
+report.
 
 The record outlives edits: a line that has moved keeps its tests, and a new line gets all tests that reach its file.
 """

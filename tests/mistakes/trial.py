@@ -1,7 +1,7 @@
 """Run tests with a mistake, in a child process. The mistake is only in that process's memory: no file changes.
 
-The tests are collected once. Each trial forks, and replaces the code of the functions. That is too late for a line that has
-run during an import, so a *fresh* trial starts a new interpreter, and plants the mistake first.
+The tests are collected once. Each trial forks, and replaces the code of the functions. That is too late for a line that
+has run during an import, so a *fresh* trial starts a new interpreter, and plants the mistake first.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The planted bugs. Their sources: the Raft paper is Ongaro and Ousterhout, "In Search of an Understandable Consensus
 Algorithm" (2014); the thesis is Ongaro, "Consensus: Bridging Theory and Practice" (2014); the others are on GitHub.
 
-`RAFT` has those of the Raft core, its log and its snapshots, `MACHINES` those of state machines, sessions, shards, clients
-and rights, and `CONTROLLERS` those of shards on the move and of the controllers.
+`RAFT` has those of the Raft core, its log and its snapshots, `MACHINES` those of state machines, sessions, shards,
+clients and rights, and `CONTROLLERS` those of shards on the move and of the controllers.
 """
 
 from __future__ import annotations

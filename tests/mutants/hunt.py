@@ -1,8 +1,9 @@
 """Hunting: plays seeds with a bug planted until one finds it.
 
-`python -m tests.mutants.hunt NAME all|histories SAMPLE SEED...` plants the bug in this process and plays the seeds; one JSON
-object on standard output, see `Hunt`. `python -m tests.mutants.hunt NAME` plays the scenarios without faults instead: a JSON
-object of the titles of those that failed, each with its error. With an empty NAME, the seeds run without a bug.
+`python -m tests.mutants.hunt NAME all|histories SAMPLE SEED...` plants the bug in this process and plays the seeds; one
+JSON object on standard output, see `Hunt`. `python -m tests.mutants.hunt NAME` plays the scenarios without faults
+instead: a JSON object of the titles of those that failed, each with its error. With an empty NAME, the seeds run
+without a bug.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ SEEDS = 300
 
 @dataclass(frozen=True, slots=True)
 class Hunt:
-    """How a bug fared: found at which seed, by which check, after how many seeds and CPU seconds. `caught` is how many seeds
-    of the sample found it."""
+    """How a bug fared: found at which seed, by which check, after how many seeds and CPU seconds. `caught` is how many
+    seeds of the sample found it."""
 
     name: str
     found: bool = False

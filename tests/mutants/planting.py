@@ -1,6 +1,5 @@
-"""Planting: a module's source is changed as it is imported. Nothing in the production code knows of it, and nothing is left
-of it once the process ends.
-"""
+"""Planting: a module's source is changed as it is imported. Nothing in the production code knows of it, and nothing is
+left of it once the process ends."""
 
 from __future__ import annotations
 
@@ -83,7 +82,8 @@ def changed(text: str, edits: list[Edit]) -> str:
 
 
 def plant(mutant: Mutant) -> None:
-    """From now on in this process the modules come with the bug. Before any of them is imported. Raises `NotPlanted`."""
+    """From now on in this process the modules come with the bug. Before any of them is imported. Raises
+    `NotPlanted`."""
     early = [edit.module for edit in mutant.edits if edit.module in sys.modules]
     if early:
         raise NotPlanted(f"{early[0]} is imported already")

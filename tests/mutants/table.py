@@ -53,8 +53,8 @@ def write(rows: Mapping[str, Row], file: Path = FILE) -> None:
 
 
 def renew(names: Sequence[str], jobs: int, tell: Callable[[str], None]) -> list[str]:
-    """Hunt the bugs that have no row of the present commit, `jobs` at a time, and write each row as it is known. Returns
-    the bugs that are not found. Raises `NotCommitted`."""
+    """Hunt the bugs that have no row of the present commit, `jobs` at a time, and write each row as it is known.
+    Returns the bugs that are not found. Raises `NotCommitted`."""
     at = _commit()
     rows = read()
     due = [name for name in names if name not in rows or rows[name].commit != at]
@@ -113,9 +113,9 @@ def _git(*words: str) -> str:
 def for_ci() -> list[str]:
     """The bugs whose turn it is: the same at each try of a commit, others at the next one.
 
-    Every change of the code changes what a seed does, and a rare bug may then need hundreds of seeds. So only those have
-    turns that at least 3 of 5 seeds found. That 30 others miss such a bug by chance happens once in 4,000 times (from a
-    uniform prior); if it happens, it does so at each try.
+    Every change of the code changes what a seed does, and a rare bug may then need hundreds of seeds. So only those
+    have turns that at least 3 of 5 seeds found. That 30 others miss such a bug by chance happens once in 4,000 times
+    (from a uniform prior); if it happens, it does so at each try.
     """
     try:
         commit = _git("rev-parse", "HEAD")

@@ -66,8 +66,8 @@ class Child:
 
 
 def checker(target: str, setup: dict[str, Any]) -> Callable[[Path, dict[str, Any]], list[str]]:
-    """What judges the states of a target. A bug that was planted in the program is in what recovers, too: it is the program
-    that is started again."""
+    """What judges the states of a target. A bug that was planted in the program is in what recovers, too: it is the
+    program that is started again."""
     if setup.get("planted"):
         from tests.mutants.planting import plant
         from tests.powercut.planted import PLANTED

@@ -1,8 +1,9 @@
 """`folder`: a store of `shardkv.open` that is created, used, and opened again several times.
 
-The program that is recorded: `python -m tests.powercut.folder DIRECTORY_ARGUMENT MARKS SEED [PLANTED]`. It makes the same
-commits as `store_load`, each one as a transaction. The marks are the same, too, so `StoreWitness` says what is owed.
-Most are made in the caller's thread. Every third is a request to the writer thread, as all writes of `shardkv.open` are.
+The program that is recorded: `python -m tests.powercut.folder DIRECTORY_ARGUMENT MARKS SEED
+[PLANTED]`. It makes the same commits as `store_load`, each one as a transaction. The marks are the same, too, so
+`StoreWitness` says what is owed. Most are made in the caller's thread. Every third is a request to the writer thread,
+as all writes of `shardkv.open` are.
 """
 
 from __future__ import annotations

@@ -3,15 +3,15 @@
 Nothing of the program takes part in this: the bytes that went over its sockets are put together to frames and decoded.
 
 * Who asks for votes in a term, grants one, or leads, has stored the term and that vote.
-* Who acknowledges entries up to an index (or says in a heartbeat's answer that it holds them, or that a snapshot is in place)
-  has stored them: the entry at that index is the one that the leader of the term has there. It may be cut off later, but only
-  when the leader of a later term sends another entry for that index or one below.
+* Who acknowledges entries up to an index (or says in a heartbeat's answer that it holds them, or that a snapshot is in
+  place) has stored them: the entry at that index is the one that the leader of the term has there. It may be cut off
+  later, but only when the leader of a later term sends another entry for that index or one below.
 * Who answers OK to a client's write has stored an entry with it, for good.
 
 The life of the recorded peer: three peers, clients, and what makes the one under strace do all that touches its disk.
 
-It leads, compacts and flushes; takes entries that nobody else gets, which are cut off later; falls behind the others' compact
-base and gets a snapshot; is started again; follows, votes, campaigns. The two others are ordinary processes.
+It leads, compacts and flushes; takes entries that nobody else gets, which are cut off later; falls behind the others'
+compact base and gets a snapshot; is started again; follows, votes, campaigns. The two others are ordinary processes.
 
 What a crash may leave of the recorded peer, and what it may not.
 
@@ -89,7 +89,8 @@ from tests.powercut.peer_load import CLUSTER, GID, SHARDS, Plan, die_with_parent
 
 @dataclass(slots=True)
 class _Connection:
-    """`called`: the recorded peer dialled. `hello` comes from who dialled; the other side's first frame is its welcome."""
+    """`called`: the recorded peer dialled. `hello` comes from who dialled; the other side's first frame is its
+    welcome."""
 
     called: bool | None = None
     hello: Hello | None = None
@@ -435,7 +436,8 @@ class Drive:
         await self.all_equal()
 
     async def fall_behind(self) -> None:
-        """It is stopped until the others have compacted what it would need next, and more than one piece is to be sent."""
+        """It is stopped until the others have compacted what it would need next, and more than one piece is to be
+        sent."""
         await self.puts(2)
         await self.all_equal()
         status = await peer_status(self.rpc, self.addresses[RECORDED], 5.0)
@@ -474,8 +476,8 @@ class Drive:
 async def drive(
     folder: Path, root: Path, marks: Path, trace: Path, seed: int, planted: str
 ) -> tuple[list[int], dict[str, int]]:
-    """Play it; the trace is whole on return. The peers' ports, and how often each key was written at most. Raises `BadTrace`,
-    `FileNotFoundError` without strace."""
+    """Play it; the trace is whole on return. The peers' ports, and how often each key was written at most. Raises
+    `BadTrace`, `FileNotFoundError` without strace."""
     ports = free_ports(3)
     async with _peers(folder, root, marks, trace, ports, planted) as peers:
         async with network(CLUSTER, None) as rpc:

@@ -1,8 +1,8 @@
 """What a crash may leave of `store_load`'s environment, and what it may not.
 
 * Once its creation was reported it is there. Before, it is there as a whole or not at all, and it can be made (again).
-* What it holds is what it held after one of its commits: none of those that were acknowledged is missing, and nothing is
-  there that was not begun.
+* What it holds is what it held after one of its commits: none of those that were acknowledged is missing, and nothing
+  is there that was not begun.
 * It can be opened, committed to, closed, and opened again.
 """
 

@@ -1,9 +1,10 @@
-"""The program that is recorded for `store`: an environment is made, and used through its writer, by a script from a seed.
+"""The program that is recorded for `store`: an environment is made, and used through its writer, by a script from a
+seed.
 
 `python -m tests.powercut.store_load DIRECTORY_ARGUMENT MARKS SEED [PLANTED]`
 
-Marks: `created`, then `begun N` when commit N is handed over and `acknowledged N` when it was reported durable. PLANTED names
-a bug of `tests.powercut.planted`, which this process then has.
+Marks: `created`, then `begun N` when commit N is handed over and `acknowledged N` when it was reported durable. PLANTED
+names a bug of `tests.powercut.planted`, which this process then has.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ class Change:
 
 
 def script(seed: int) -> list[list[Change]]:
-    """The commits after the creation: small rows written over, a log that is appended to and cut at both ends, values of
-    several pages. The environment stays below a megabyte."""
+    """The commits after the creation: small rows written over, a log that is appended to and cut at both ends, values
+    of several pages. The environment stays below a megabyte."""
     rng = Random(seed)
     commits, first, last = [], 1, 0
     for number in range(COMMITS):

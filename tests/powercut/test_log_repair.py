@@ -1,4 +1,5 @@
-"""A fault at each file call of a start that cuts a damaged log: the entries are always in the log or in a whole save."""
+"""A fault at each file call of a start that cuts a damaged log: the entries are always in the log or in a whole
+save."""
 
 import shutil
 from pathlib import Path

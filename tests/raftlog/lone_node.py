@@ -124,7 +124,8 @@ class HeldWriter:
 
 
 class LoneNode:
-    """It is its own transport. The peers in `puppets` vote for it and acknowledge what it sends. It ends with the test."""
+    """It is its own transport. The peers in `puppets` vote for it and acknowledge what it sends. It ends with the
+    test."""
 
     def __init__(self, voters=3, learners=0, *, level=HIGHEST_LEVEL, disks=None, config=None, lease=False, **limits):
         self.members = replace(membership_of(voters, learners), level=level)

@@ -228,7 +228,8 @@ def test_5_5_a_repeated_request_does_no_harm() -> None:
     assert first == again and state(played, 1).log.last == LogId(2, 3)
 
 
-# --- 7 snapshots, 8 clients ---------------------------------------------------------------------------------------------
+# --- 7 snapshots, 8 clients
+# ---------------------------------------------------------------------------------------------
 
 
 def installing(at: LogId) -> RaftCore:

@@ -65,8 +65,8 @@ def test_a_lost_entry_is_got_back_before_the_peer_votes_or_counts() -> None:
 
 
 def test_a_committed_entry_that_its_only_other_holder_lost_is_not_voted_away() -> None:
-    """The entry is on the leader and one follower; that follower loses it, and the leader dies. The third peer, which never
-    had it, must not be elected by the one that forgot."""
+    """The entry is on the leader and one follower; that follower loses it, and the leader dies. The third peer, which
+    never had it, must not be elected by the one that forgot."""
 
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
         await put_some(kv, 3)
@@ -295,8 +295,8 @@ def test_nobody_is_taken_in_without_a_majority_of_the_others() -> None:
 
 
 def test_an_entry_that_the_lost_disk_had_helped_to_commit_survives() -> None:
-    """Committed by the leader and the peer that loses its disk; then the leader is down. The third peer is behind: with the
-    successor it would be a majority, and must not be one."""
+    """Committed by the leader and the peer that loses its disk; then the leader is down. The third peer is behind: with
+    the successor it would be a majority, and must not be one."""
 
     async def body(world: SimWorld, group: SimGroup, kv: Client) -> None:
         await put_some(kv, 5)

@@ -1,4 +1,5 @@
-"""A table of what a start may find in log/, also two kinds of damage at once, and records that have a right checksum."""
+"""A table of what a start may find in log/, also two kinds of damage at once, and records that have a right
+checksum."""
 
 from dataclasses import replace
 
@@ -98,7 +99,8 @@ BAD_BOOT, BAD_BASE, TORN = flipped("meta", b"boot"), flipped("meta", b"base"), p
 BAD_8, END = flipped("entries", index_key(8)), LogId(4, 10)
 OTHER_6, INTENT = LogId(2, 6), written(write_snapshot_install_intent, LogId(6, 20), MEMBERS)
 
-# The base before, and what happens to the disk. Then the base, the last entry, the position that is owed, and the report.
+# The base before, and what happens to the disk. Then the base, the last entry, the position that is owed, and the
+# report.
 REPAIRS = {
     "state at the base": (6, [BAD_BOOT], 6, 10, None, "record boot"),
     "state at the base, and a bad entry": (6, [BAD_8], 6, 7, END, "log/entries, record 8"),

@@ -1,4 +1,5 @@
-"""Calls that wait for a group: new members, replacements and levels, also if the group is silent or the lead is lost."""
+"""Calls that wait for a group: new members, replacements and levels, also if the group is silent or the lead is
+lost."""
 
 import pytest
 import trio

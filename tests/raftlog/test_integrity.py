@@ -104,7 +104,8 @@ def test_the_odd_one_of_a_running_group_gives_its_state_up_and_gets_a_new_one() 
         record = machine.record(overlay, 0)
         machine.put_record(overlay, 0, record._replace(size=record.size + 1))
         assert overlay.get("shards", u16(0)) is not None
-        # If it heard both others first, it would end at once, and a simulated crash loses the hash that it has just sent.
+        # If it heard both others first, it would end at once, and a simulated crash loses the hash that it has just
+        # sent.
         (other,) = set(group.peers) - {leader, odd}
         world.net.block(group.names[other], group.names[odd])
         await kv.put("k0", b"y")

@@ -21,7 +21,8 @@ from tests.raftlog.lone_core import LoneCore, entry
 
 
 def leader(**config):
-    """In term 2. Entry 4 is its first, and is committed. Entries 5 and 6 are durable, and on their way to the others."""
+    """In term 2. Entry 4 is its first, and is committed. Entries 5 and 6 are durable, and on their way to the
+    others."""
     lone = LoneCore(terms=(1, 1), base=2, **config).leading()
     lone.propose()
     lone.propose()

@@ -56,8 +56,8 @@ def test_a_group_of_one_needs_nobody() -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize("forming", [False, True], ids=["made together", "made one by one"])
 def test_an_emptied_disk_is_no_new_peer(forming: bool) -> None:
-    """Peer F is away, the leader and G hold the writes; both die, and G's disk is emptied. F and a new G are a majority that
-    would know nothing of them."""
+    """Peer F is away, the leader and G hold the writes; both die, and G's disk is emptied. F and a new G are a majority
+    that would know nothing of them."""
 
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine, forming=forming)
@@ -137,8 +137,8 @@ class Disk:
 @pytest.mark.medium
 @pytest.mark.parametrize("size", [2, 3, 4])
 def test_no_disk_is_formed_after_another_one_was_in_its_place(size: int) -> None:
-    """Questions, answers, steps and emptied disks in any order, as long as one disk of the beginning is left. The answers
-    of a round are taken one after another, so what they say may be old when they are put together."""
+    """Questions, answers, steps and emptied disks in any order, as long as one disk of the beginning is left. The
+    answers of a round are taken one after another, so what they say may be old when they are put together."""
     formed_groups = refused = 0
     for seed in range(1500):
         rng = Random(seed)

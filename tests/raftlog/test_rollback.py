@@ -1,4 +1,5 @@
-"""Whole simulated peers that are put back to old copies of their disks. The rules alone are in the scripts for the core."""
+"""Whole simulated peers that are put back to old copies of their disks. The rules alone are in the scripts for the
+core."""
 
 from __future__ import annotations
 

@@ -126,8 +126,8 @@ def spare_rows(world: SimWorld, name: str) -> int:
 
 @pytest.mark.medium
 def test_what_a_snapshot_replaces_and_what_is_left_of_one_does_not_stay_on_the_disk() -> None:
-    """A peer that was behind holds its state once, not twice: the state before a snapshot goes after it, the chunks of a
-    transfer that ended with the peer go when it starts."""
+    """A peer that was behind holds its state once, not twice: the state before a snapshot goes after it, the chunks of
+    a transfer that ended with the peer go when it starts."""
 
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine, limits=LIMITS)
@@ -209,7 +209,8 @@ def test_a_snapshot_takes_the_place_of_a_log_that_conflicts_with_it() -> None:
     simulate(body)
 
 
-# --- while clients write -----------------------------------------------------------------------------------------------
+# --- while clients write
+# -----------------------------------------------------------------------------------------------
 
 
 class Behind:
@@ -289,8 +290,8 @@ def test_a_replaced_peer_behind_a_one_way_cut_gets_its_snapshot_when_the_cut_hea
 
 @pytest.mark.medium
 def test_a_follower_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
-    """More is written while a snapshot is on its way than the log holds in memory: what follows it comes from the disk, and
-    when the follower has it, it is removed there."""
+    """More is written while a snapshot is on its way than the log holds in memory: what follows it comes from the disk,
+    and when the follower has it, it is removed there."""
 
     async def body(world: SimWorld) -> None:
         behind = Behind(world, STEADY)
@@ -496,7 +497,8 @@ def test_what_a_compaction_leaves_on_the_disk_goes_though_a_peer_stays_behind(mo
     simulate(body, seed=3)
 
 
-# --- a disk that is small ------------------------------------------------------------------------------------------------
+# --- a disk that is small
+# ------------------------------------------------------------------------------------------------
 
 
 def small(world: SimWorld, behind: Behind, times: float) -> None:

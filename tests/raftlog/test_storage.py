@@ -107,7 +107,8 @@ def test_a_save_cuts_the_overwritten_tail_in_the_same_step() -> None:
     assert (found.entries[-1].id, found.hard.term, found.hard.vote) == (LogId(3, 8), 3, 1)
 
 
-# --- a snapshot whose installation was cut off ---------------------------------------------------------------------------
+# --- a snapshot whose installation was cut off
+# ---------------------------------------------------------------------------
 
 
 def test_an_intent_without_its_flip_is_dropped() -> None:
@@ -147,7 +148,8 @@ def test_a_snapshot_of_where_the_log_begins_leaves_what_follows() -> None:
     assert [e.id.index for e in found.entries] == [7, 8, 9]
 
 
-# --- what cannot be ----------------------------------------------------------------------------------------------------
+# --- what cannot be
+# ----------------------------------------------------------------------------------------------------
 
 
 def put_entry(txn: WriteTxn, at: int, found: Entry) -> None:
@@ -210,7 +212,8 @@ def test_a_damaged_record_of_the_log_is_named() -> None:
         peer.check()
 
 
-# --- the journal -------------------------------------------------------------------------------------------------------
+# --- the journal
+# -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("items", [4, 7])

@@ -93,7 +93,8 @@ def paragraphs(command: click.Command) -> list[str]:
 
 
 def exit_codes(command: click.Command) -> Iterator[str]:
-    """What its help says about them: from "Exit code" to the keys of the JSON, or a paragraph that has them in its text."""
+    """What its help says about them: from "Exit code" to the keys of the JSON, or a paragraph that has them in its
+    text."""
     for text in paragraphs(command):
         if found := re.search(r"Exit codes?\b.*?(?= --json:| JSON keys|$)", text):
             yield found[0]

@@ -37,8 +37,8 @@ def code(text: str) -> list[str]:
 
 
 def surface(kind: str) -> dict[str, list[str]]:
-    """The things whose lines begin with `kind`, each with its facts. tests/surface keeps these lines equal to what the code
-    reads and what real peers say, so a new setting or metric cannot be missing here."""
+    """The things whose lines begin with `kind`, each with its facts. tests/surface keeps these lines equal to what the
+    code reads and what real peers say, so a new setting or metric cannot be missing here."""
     text = (ROOT / "tests/surface/surface.txt").read_text(encoding="utf-8")
     found: dict[str, list[str]] = {}
     for thing, facts in re.findall(rf"^{kind} (.+?)(?:: (.*))?$", text, re.MULTILINE):

@@ -1,5 +1,5 @@
-"""The pages on the disk, the protocol and the status, against a real cluster. What reads bytes here follows the pages, and
-uses none of our code."""
+"""The pages on the disk, the protocol and the status, against a real cluster. What reads bytes here follows the pages,
+and uses none of our code."""
 
 import ast
 import hmac

@@ -131,8 +131,8 @@ def test_the_limits_have_their_defaults() -> None:
 
 
 def test_no_page_names_a_setting_that_does_not_exist() -> None:
-    """A setting is what looks like a limit, or what a sentence about a settings file has in backticks. Such a sentence may
-    also name other public things."""
+    """A setting is what looks like a limit, or what a sentence about a settings file has in backticks. Such a sentence
+    may also name other public things."""
     public = set(re.findall(r"\w+", (ROOT / "tests/surface/surface.txt").read_text(encoding="utf-8")))
     for name, text in TODAY.items():
         about = [one for one in re.split(r"(?<=\.)\s|\n\n|\|\n", text) if re.search(r"settings|\[limits\]|\.toml", one)]

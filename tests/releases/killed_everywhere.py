@@ -1,5 +1,6 @@
-"""`python -m tests.releases.killed_everywhere DIR COPIES`: migrate DIR, and copy it to COPIES/N before each step that changes
-a name or a file. A kill leaves the same. It is a process of its own, because an audit hook cannot be removed."""
+"""`python -m tests.releases.killed_everywhere DIR COPIES`: migrate DIR, and copy it to COPIES/N before each step that
+changes a name or a file. A kill leaves the same. It is a process of its own, because an audit hook cannot be removed.
+"""
 
 import os
 import shutil

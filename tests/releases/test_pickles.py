@@ -1,4 +1,5 @@
-"""A pickle names modules, classes and attributes, private ones too. What 0.10.0 has pickled must still load and work."""
+"""A pickle names modules, classes and attributes, private ones too. What 0.10.0 has pickled must still load and
+work."""
 
 import pickle
 import re

@@ -1,6 +1,6 @@
-"""The examples in the docs of each release pass unchanged. The archives `programs-COMMIT.tar.xz` have them. They are made
-with `git archive COMMIT docs/examples tests/surface/surface.txt | xz`. The first two releases had no such list, and the
-archive of b7a370e also has README.md and two pages."""
+"""The examples in the docs of each release pass unchanged. The archives `programs-COMMIT.tar.xz` have them. They are
+made with `git archive COMMIT docs/examples tests/surface/surface.txt | xz`. The first two releases had no such list,
+and the archive of b7a370e also has README.md and two pages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def example(release: str, name: str) -> dict[str, str]:
     return {Path(path).name: text for path, text in release_files(release).items() if f"/examples/{name}/" in path}
 
 
-# --- b7a370e -----------------------------------------------------------------------------------------------------------
+# --- b7a370e
+# -----------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -92,7 +93,8 @@ def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
         assert run_python(["-c", program], elsewhere, SHARDKV_TOKEN=os.environ["SHARDKV_TOKEN"]) == "b'a' b'1' 1\n"
 
 
-# --- the later releases ------------------------------------------------------------------------------------------------
+# --- the later releases
+# ------------------------------------------------------------------------------------------------
 
 LATER = ("68f5d17", "d33f166", "5b3992d", "d585126", "023e727", "ed7a4d5", "e416081", "f325438")
 PROJECTS = ("bank", "client", "controllers", "counter", "disk", "invoices", "library")

@@ -68,7 +68,8 @@ def test_the_histories_of_its_page() -> None:
     assert [CliRunner().invoke(cli, ["check", "-"], input=text).exit_code for text in pages] == [0, 1]
 
 
-# --- the search --------------------------------------------------------------------------------------------------------
+# --- the search
+# --------------------------------------------------------------------------------------------------------
 
 Key = tuple[bytes | None, int]
 

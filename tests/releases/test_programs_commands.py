@@ -118,7 +118,8 @@ def test_an_error_names_todays_option() -> None:
     assert "Invalid value for '--keep-exports':" in CliRunner().invoke(cli, ["up", "--keep-exports", "-1"]).output
 
 
-# --- commands that test shardkv itself ---------------------------------------------------------------------------------
+# --- commands that test shardkv itself
+# ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,8 @@ from tests.surface.first_release import OFFERED
 
 pytestmark = pytest.mark.real_starts
 
-# --- import names ------------------------------------------------------------------------------------------------------
+# --- import names
+# ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -96,7 +97,8 @@ def test_the_old_command_for_a_peer_of_ones_own_machine(tmp_path: Path) -> None:
     assert "--new" in run_python("-m shardkv.legacy -m tools.chaos.machine_peer mine:Mine", tmp_path, 2)
 
 
-# --- the client --------------------------------------------------------------------------------------------------------
+# --- the client
+# --------------------------------------------------------------------------------------------------------
 
 
 async def test_the_client_has_its_old_names() -> None:
@@ -113,7 +115,8 @@ def test_without_stay_the_shards_of_nobody_keep_their_owners() -> None:
     assert new.keeping(old) == shardkv.ShardConfig(5, (1, 3, 3), {1: ("a",), 3: ("c",), 4: ("d",)})
 
 
-# --- simulations -------------------------------------------------------------------------------------------------------
+# --- simulations
+# -------------------------------------------------------------------------------------------------------
 
 
 class Echo:
@@ -201,7 +204,8 @@ def test_a_simulated_cluster_has_its_clerks() -> None:
     assert not [name for name in (*dir(SimCluster), *dir(ProcessCluster)) if "clerk" in name]
 
 
-# --- real processes ----------------------------------------------------------------------------------------------------
+# --- real processes
+# ----------------------------------------------------------------------------------------------------
 
 
 def test_a_layout_takes_retain_bases(tmp_path: Path) -> None:

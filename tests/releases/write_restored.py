@@ -2,8 +2,9 @@
 
     python write_restored.py BACKUP COMMIT && tar -cJf restored-COMMIT.tar.xz COMMIT
 
-BACKUP is the `cluster.backup` in that release's `data-COMMIT.tar.xz`, whose manifest says what must be found. The folder
-COMMIT becomes a cluster with one controller and two groups of three, ended by kill -9 before any client has written.
+BACKUP is the `cluster.backup` in that release's `data-COMMIT.tar.xz`, whose manifest says what must be found. The
+folder COMMIT becomes a cluster with one controller and two groups of three, ended by kill -9 before any client has
+written.
 
 Put the archive into this folder: `test_releases.py` opens each one. Its tokens open only this cluster.
 """

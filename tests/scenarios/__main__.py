@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 def scenarios(wanted: str, seed: int, jobs: int | None, only_list: bool, as_json: bool) -> None:
     """Play the tests of MIT 6.5840 in virtual time: labs 2 to 5, the 5D extension and the challenges.
 
-    The network takes 1 to 4 ms one way (unreliable: 1 to 27 ms, a tenth of requests and of replies is lost), a commit 1 ms.
+    The network takes 1 to 4 ms one way (unreliable: 1 to 27 ms, a tenth of requests and of replies is lost), a commit 1
+    ms.
 
     \b
     Example: python -m tests.scenarios --match 5D

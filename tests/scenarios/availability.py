@@ -1,4 +1,5 @@
-"""5D: the controller on a replicated store, with peers of it down (the seed write-up's extension; its availability list)."""
+"""5D: the controller on a replicated store, with peers of it down (the seed write-up's extension; its availability
+list)."""
 
 from __future__ import annotations
 

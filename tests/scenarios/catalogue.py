@@ -69,7 +69,8 @@ FAULT_FREE = (
     "TestChallenge1Delete, kvraft 3",
     "TestMinimalTransfer, kvraft 3",
 )
-"""The scenarios of labs 3 to 5 in which nobody dies and nothing is cut off or lost: a bug that is worth planting passes."""
+"""The scenarios of labs 3 to 5 in which nobody dies and nothing is cut off or lost: a bug that is worth planting
+passes."""
 
 
 @dataclass(frozen=True, slots=True)

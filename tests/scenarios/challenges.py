@@ -1,6 +1,5 @@
-"""The challenges of the labs' earlier years (MIT 6.5840, `shardkv`), and their demand of few moves, in simulation: state
-that is deleted once it has moved, shards that are served although others of the same change cannot move.
-"""
+"""The challenges of the labs' earlier years (MIT 6.5840, `shardkv`), and their demand of few moves, in simulation:
+state that is deleted once it has moved, shards that are served although others of the same change cannot move."""
 
 from __future__ import annotations
 
@@ -147,8 +146,8 @@ async def challenge_2_partial(world: SimWorld, kind: StoreKind) -> int:
 
 
 def fewest_moves(old: ShardConfig, new: ShardConfig) -> int:
-    """How many shards must move at least from `old` for a balance over the groups of `new`: a group can keep what it has
-    up to its part, and some groups' part is one more when the shards do not divide evenly."""
+    """How many shards must move at least from `old` for a balance over the groups of `new`: a group can keep what it
+    has up to its part, and some groups' part is one more when the shards do not divide evenly."""
     part, larger = divmod(len(new.shards), len(new.groups))
     counts = [old.shards.count(gid) for gid in new.groups]
     kept = sum(min(count, part) for count in counts) + min(larger, sum(count > part for count in counts))
@@ -156,8 +155,8 @@ def fewest_moves(old: ShardConfig, new: ShardConfig) -> int:
 
 
 async def minimal_transfer(world: SimWorld, kind: StoreKind) -> int:
-    """TestMulti's minimal transfers, on joins and leaves of one and of several groups: afterwards no group has two shards
-    more than another, and only the fewest possible shards have moved. The data are all there."""
+    """TestMulti's minimal transfers, on joins and leaves of one and of several groups: afterwards no group has two
+    shards more than another, and only the fewest possible shards have moved. The data are all there."""
     lab = Lab5(world, kind)
     controller, client = await lab.set_up()
     await lab.spread_puts(client)

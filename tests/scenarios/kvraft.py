@@ -1,8 +1,8 @@
 """Lab 4, parts B and C: the replicated key/value service in simulation, by name (MIT 6.5840, `kvraft1`).
 
-Every scenario runs with the labs' clerk (`sessions` False: a repeated put may end in `Maybe`) and with the session client (a
-put takes effect exactly once, and no `Maybe` while its session lives). Clients wait for ever, as the labs' do. Limits are in
-virtual seconds; histories must be linearizable, and "unknown" is no answer.
+Every scenario runs with the labs' clerk (`sessions` False: a repeated put may end in `Maybe`) and with the session
+client (a put takes effect exactly once, and no `Maybe` while its session lives). Clients wait for ever, as the labs'
+do. Limits are in virtual seconds; histories must be linearizable, and "unknown" is no answer.
 """
 
 from __future__ import annotations

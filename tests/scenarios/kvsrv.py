@@ -24,8 +24,8 @@ LOCK_S = 2.0
 HOLD_S = 0.01
 TRIES = 100
 CLIENTS = 4_000
-"""The labs have 100,000 (20,000 since 2026); what is asserted is per client. Just below the number of sessions that a server
-keeps, so that with sessions none of them is evicted: the most that a client can cost."""
+"""The labs have 100,000 (20,000 since 2026); what is asserted is per client. Just below the number of sessions that a
+server keeps, so that with sessions none of them is evicted: the most that a client can cost."""
 BYTES_PER_CLIENT = 200
 _APART = (SimWorld, SimNetwork, MemoryDisk, trio.Event, type, ModuleType, CodeType, FrameType)
 """What hangs on a server and is not of it. Its disk is counted in another way."""
@@ -56,8 +56,8 @@ class SrvLab(Lab):
         return LabClient(self, name, client, sessions=self.sessions)
 
     def server_bytes(self) -> int:
-        """What the server keeps: the rows of its tables, encoded, and the Python objects that can be reached from it and
-        from the handler of its calls."""
+        """What the server keeps: the rows of its tables, encoded, and the Python objects that can be reached from it
+        and from the handler of its calls."""
         name = self.server.names[0]
         disk, _ = self.world._disk(name, "state", ())
         return disk.used_bytes + _held_bytes(self.server.server, self.world.net.hosts[name].requests)
@@ -112,8 +112,9 @@ async def put_concurrent_reliable_2(world: SimWorld, sessions: bool) -> int:
 
 
 async def mem_put_many_clients_reliable_2(world: SimWorld, sessions: bool) -> int:
-    """TestMemPutManyClientsReliable: many clients put once each; what the server keeps of a client is bounded. Measured is
-    the growth of `SrvLab.server_bytes`: its own objects and its rows, not the clients, the network or the interpreter."""
+    """TestMemPutManyClientsReliable: many clients put once each; what the server keeps of a client is bounded. Measured
+    is the growth of `SrvLab.server_bytes`: its own objects and its rows, not the clients, the network or the
+    interpreter."""
     lab = SrvLab(world, sessions)
     value = b"x" * 1000
     require(await lab.client().put("k", value, 0) == "ok", "the first put")
@@ -129,8 +130,8 @@ async def mem_put_many_clients_reliable_2(world: SimWorld, sessions: bool) -> in
 
 
 async def unreliable_net_2(world: SimWorld, sessions: bool) -> int:
-    """TestUnreliableNet: each put happens exactly once: one that is repeated after a Maybe finds another version, and the
-    value is the first one's. Without sessions at least one ends in Maybe, with them none does."""
+    """TestUnreliableNet: each put happens exactly once: one that is repeated after a Maybe finds another version, and
+    the value is the first one's. Without sessions at least one ends in Maybe, with them none does."""
     lab = SrvLab(world, sessions, unreliable=True)
     client = lab.client()
     maybes = 0

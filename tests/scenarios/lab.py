@@ -2,8 +2,8 @@
 
 How every scenario is played: in a world of its own, with a look at all its peers at the end.
 
-A group of three answers with one peer dead, so what a scenario asserts does not show that a peer died of its own error. The
-scenarios kill peers and damage no disk. So none may pass if a peer died otherwise, or had to repair its disk.
+A group of three answers with one peer dead, so what a scenario asserts does not show that a peer died of its own error.
+The scenarios kill peers and damage no disk. So none may pass if a peer died otherwise, or had to repair its disk.
 
 A client of the labs' tests: a client whose operations are recorded for the checker, and counted.
 """
@@ -56,7 +56,8 @@ LIMIT_S = 120.0
 
 
 class Lab:
-    """The base of the labs' testers. A scenario makes one, in its world. `ops` are the operations that the labs count."""
+    """The base of the labs' testers. A scenario makes one, in its world. `ops` are the operations that the labs
+    count."""
 
     def __init__(self, world: SimWorld) -> None:
         self.world = world
@@ -163,8 +164,8 @@ class LabClient:
         return version + 1
 
     async def one_put(self, key: str) -> None:
-        """What the labs' clerks do again and again (OneClientPut): put by the version that they know, and get after every
-        put, until one was OK or may have been. Who reads the version of one's own put must read its value."""
+        """What the labs' clerks do again and again (OneClientPut): put by the version that they know, and get after
+        every put, until one was OK or may have been. Who reads the version of one's own put must read its value."""
         told = ""
         while told not in ("ok", "maybe"):
             self._puts += 1

@@ -1,7 +1,8 @@
-"""The labs' Raft tester over simulated groups (MIT 6.5840, `raft1`): start, one, wait, connect, crash, and its checkers.
+"""The labs' Raft tester over simulated groups (MIT 6.5840, `raft1`): start, one, wait, connect, crash, and its
+checkers.
 
-Indexes count *client commands*, as in the labs: no-ops and the membership entry are skipped. `client_index` is the one place
-that maps. Waits and limits are the labs', in virtual seconds.
+Indexes count *client commands*, as in the labs: no-ops and the membership entry are skipped. `client_index` is the one
+place that maps. Waits and limits are the labs', in virtual seconds.
 """
 
 from __future__ import annotations
@@ -70,7 +71,8 @@ def log_bytes_of(world: SimWorld, name: str) -> int:
 
 
 def client_index(node: Node, index: int) -> int:
-    """The labs' index of the log entry at `index`, which is not compacted: the commands applied, and those after them."""
+    """The labs' index of the log entry at `index`, which is not compacted: the commands applied, and those after
+    them."""
     log = node.core.state.log
     applied = node.rsm.applied.index
     low, high = min(applied, index), max(applied, index)

@@ -1,4 +1,5 @@
-"""Lab 4, parts A and C of the replicated state machine (MIT 6.5840, `kvraft1/rsm`): a counter with Inc, Dec and Null."""
+"""Lab 4, parts A and C of the replicated state machine (MIT 6.5840, `kvraft1/rsm`): a counter with Inc, Dec and
+Null."""
 
 from __future__ import annotations
 
@@ -139,8 +140,8 @@ async def leader_failure_4a(world: SimWorld) -> None:
 
 
 async def leader_partition_4a(world: SimWorld) -> None:
-    """100 Decs at a leader in a minority: none is answered OK or returns while it is cut off; all return after the heal,
-    and none is ever executed."""
+    """100 Decs at a leader in a minority: none is answered OK or returns while it is cut off; all return after the
+    heal, and none is ever executed."""
     lab = RsmLab(world)
     require(await lab.inc() == 1, "the first Inc")
     leader = await lab.group.wait_leader()

@@ -26,8 +26,8 @@ CONTEND_S = 2.0
 PARTITIONED_CLIENTS = 5
 PARTITIONED_CLIENTS_S = 60.0
 STUCK_S = 10.0
-"""How long it may take beyond the labs' second until a controller is stuck in a change; on a network that loses, the end of
-the change before, with group 1 down, can take longer than that second."""
+"""How long it may take beyond the labs' second until a controller is stuck in a change; on a network that loses, the
+end of the change before, with group 1 down, can take longer than that second."""
 RETURN_S = 10.0
 """How long a controller that was cut off may take to return, once it is back."""
 
@@ -75,9 +75,9 @@ class OldController:
 
 
 async def partition_controller(lab: Lab5, client: Client, nursery: trio.Nursery, *, reconnect: bool) -> bool:
-    """The labs' partitionCtrler: group 1 goes down under a controller that moves shards, which is cut off then; a new one
-    finishes its change once group 1 is back; with `reconnect` the old one comes back and returns. Whether it was cut off
-    in a change: if not, that change ended at the very moment of the cut."""
+    """The labs' partitionCtrler: group 1 goes down under a controller that moves shards, which is cut off then; a new
+    one finishes its change once group 1 is back; with `reconnect` the old one comes back and returns. Whether it was
+    cut off in a change: if not, that change ended at the very moment of the cut."""
     start = (await lab.cluster._controller().controller.query()).current
     old = OldController(lab)
     nursery.start_soon(old.run)
@@ -175,8 +175,8 @@ async def partition_recovery_unreliable_clerks_5c(world: SimWorld, kind: StoreKi
 
 
 async def partition_controller_join_5c(world: SimWorld, kind: StoreKind) -> int:
-    """TestPartitionControllerJoin5C: a controller that waits for a dead group is cut off; the group comes up; another one
-    finishes the join; the first returns once it is back."""
+    """TestPartitionControllerJoin5C: a controller that waits for a dead group is cut off; the group comes up; another
+    one finishes the join; the first returns once it is back."""
     lab = Lab5(world, kind)
     _, client = await lab.set_up()
     await lab.spread_puts(client)
@@ -222,8 +222,8 @@ class Contest:
         self.lost += not made
 
     async def contend(self, gid: int, until: float) -> None:
-        """Again and again a new controller, which has the group join, and leave if it is a member then. A group whose join
-        or leave lost is left running."""
+        """Again and again a new controller, which has the group join, and leave if it is a member then. A group whose
+        join or leave lost is left running."""
         lab = self.lab
         while lab.world.now() < until:
             controller: Controller = lab.cluster._controller().controller
@@ -258,7 +258,8 @@ async def _contest(world: SimWorld, kind: StoreKind, *, unreliable: bool) -> int
 
 
 async def concurrent_reliable_5c(world: SimWorld, kind: StoreKind) -> int:
-    """TestConcurrentReliable5C: four controllers at a time join and leave groups of their own for 2 s; no key is lost."""
+    """TestConcurrentReliable5C: four controllers at a time join and leave groups of their own for 2 s; no key is
+    lost."""
     return await _contest(world, kind, unreliable=False)
 
 
@@ -449,8 +450,8 @@ async def progress_shutdown_5a(world: SimWorld, kind: StoreKind) -> int:
 
 
 async def progress_join_5a(world: SimWorld, kind: StoreKind) -> int:
-    """TestProgressJoin5A: while group 7 joins and leaves again and again, the shards that do not move are served: at least
-    100 gets in 4 s."""
+    """TestProgressJoin5A: while group 7 joins and leaves again and again, the shards that do not move are served: at
+    least 100 gets in 4 s."""
     lab = Lab5(world, kind)
     controller, client = await lab.set_up()
     await lab.spread_puts(client)

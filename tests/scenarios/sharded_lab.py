@@ -1,5 +1,5 @@
-"""The labs' tester of the sharded system (MIT 6.5840, `shardkv1`) over simulated clusters: where the controller keeps its
-configuration, joins and leaves, checked gets, clients that record, and the sizes of groups.
+"""The labs' tester of the sharded system (MIT 6.5840, `shardkv1`) over simulated clusters: where the controller keeps
+its configuration, joins and leaves, checked gets, clients that record, and the sizes of groups.
 
 Counted operations are the gets that check a value, and those of the clients that record, as in the labs. Groups are
 numbered from 1; all hold three peers. Limits are in virtual seconds.
@@ -36,8 +36,8 @@ GROUP_DELAY_S = 0.2
 
 @dataclass(frozen=True, slots=True)
 class StoreKind:
-    """Where the controller keeps its configuration. `down` peers of it, from number 0 on, are killed as soon as there is a
-    first configuration, and stay down."""
+    """Where the controller keeps its configuration. `down` peers of it, from number 0 on, are killed as soon as there
+    is a first configuration, and stay down."""
 
     store: str = "kvraft"
     peers: int = 3
@@ -56,8 +56,8 @@ Scenario = Callable[[SimWorld, StoreKind], Awaitable[int]]
 
 
 def lab_key(number: int) -> str:
-    """The labs' key `k<number>`, with a tag that puts it into the shard that the labs' hash (FNV-1a) gives it: so groups have
-    as many keys as there, and counts can be compared."""
+    """The labs' key `k<number>`, with a tag that puts it into the shard that the labs' hash (FNV-1a) gives it: so
+    groups have as many keys as there, and counts can be compared."""
     name = f"k{number}"
     found = 0x811C9DC5
     for byte in name.encode():
@@ -175,7 +175,8 @@ class Lab5(Lab):
         await trio.sleep(GROUP_DELAY_S)
 
     async def post_join(self, controller: Controller, gid: int) -> bool:
-        """The labs' way, for controllers that compete: query, balance, ChangeConfigTo. Whether this one made the change."""
+        """The labs' way, for controllers that compete: query, balance, ChangeConfigTo. Whether this one made the
+        change."""
         servers = self.cluster._servers(gid)
         await controller.directory.report(gid, dict(zip(servers, servers, strict=True)))
         return await _post(controller, lambda config: config.join({gid: servers}))
@@ -204,8 +205,9 @@ async def _post(controller: Controller, make: Callable[[ShardConfig], ShardConfi
 
 
 async def with_clients(lab: Lab5, count: int, seconds: float, work: Callable[[], Awaitable[None]]) -> None:
-    """`count` clients put to k0 while `work` is done, and for `seconds` at least; then the history is checked. Every other
-    client, the first among them, is the labs': without sessions, so that a repeated put of it may end in Maybe."""
+    """`count` clients put to k0 while `work` is done, and for `seconds` at least; then the history is checked. Every
+    other client, the first among them, is the labs': without sessions, so that a repeated put of it may end in Maybe.
+    """
     clients = [lab.lab_client(f"clerk {number}", sessions=number % 2 == 1) for number in range(count)]
     _, base = await clients[0].get(lab_key(0))
     stop = trio.Event()

@@ -1,6 +1,5 @@
-"""Lab 5, 5D and the challenges, each with the controller's configuration on one kind of store here; `make scenarios` plays
-all of them on all kinds.
-"""
+"""Lab 5, 5D and the challenges, each with the controller's configuration on one kind of store here; `make scenarios`
+plays all of them on all kinds."""
 
 from __future__ import annotations
 

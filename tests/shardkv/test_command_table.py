@@ -1,4 +1,5 @@
-"""Walks the table of commands and steps: each row is encoded, applied, put into words and on the page of the protocol."""
+"""Walks the table of commands and steps: each row is encoded, applied, put into words and on the page of the
+protocol."""
 
 import re
 from typing import get_args

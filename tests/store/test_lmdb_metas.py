@@ -55,7 +55,8 @@ def test_every_commit_leaves_metas_that_follow(tmp_path: Path, seed: int) -> Non
 @pytest.mark.medium
 @pytest.mark.parametrize("commits", [0, 1, 7])
 def test_a_flipped_bit_in_a_number_is_found(tmp_path: Path, commits: int) -> None:
-    """Bit 1 of the newest is the one that only the free pages betray: the commit before would be taken for the latest."""
+    """Bit 1 of the newest is the one that only the free pages betray: the commit before would be taken for the
+    latest."""
     path = tmp_path / "state"
     LmdbEngine.create(path, TABLES, STAMP, lambda txn: txn.put("rows", b"k", b"0"))
     engine = LmdbEngine.open(path, TABLES, STAMP)

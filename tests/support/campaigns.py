@@ -7,7 +7,8 @@ CAMPAIGN = (pytest.mark.long, pytest.mark.system)
 
 
 def seed_ranges(quick: int, in_ci: int, total: int) -> list[object]:
-    """Three parameters that share `range(total)`. `make test` gets the first `quick` seeds, and CI the first `in_ci`."""
+    """Three parameters that share `range(total)`. `make test` gets the first `quick` seeds, and CI the first
+    `in_ci`."""
     return [
         range(quick),
         pytest.param(range(quick, in_ci), marks=pytest.mark.slow),

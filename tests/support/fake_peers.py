@@ -29,7 +29,8 @@ def config(num, *owners):
 
 
 class FakePeers:
-    """Stands for the network. The first peer of each group leads. `meanwhile` is called with the time before each call."""
+    """Stands for the network. The first peer of each group leads. `meanwhile` is called with the time before each
+    call."""
 
     requests_sent = 0
     refusing = ()

@@ -1,6 +1,8 @@
-"""The CPU time of tests. `--durations N` lists the N files that used most, and `--cpu-times=FILE` writes a line per test.
+"""The CPU time of tests. `--durations N` lists the N files that used most, and `--cpu-times=FILE` writes a line per
+test.
 
-A test's time includes its fixtures and the child processes that it has waited for, but not the peers of a detached cluster.
+A test's time includes its fixtures and the child processes that it has waited for, but not the peers of a detached
+cluster.
 """
 
 import os

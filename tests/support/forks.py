@@ -1,7 +1,7 @@
 """Saves the imports of the commands and peers that tests start: they are forks of one process, see `preloaded`.
 
-Tests need not know this. They call `subprocess` or `trio.run_process`, and get a child with its own process id, descriptors,
-environment and exit code. The start is a real one unless all of this holds:
+Tests need not know this. They call `subprocess` or `trio.run_process`, and get a child with its own process id,
+descriptors, environment and exit code. The start is a real one unless all of this holds:
 
 * The command is `python [-P] -m MODULE ...` with a module of `OF_TESTS`, or the script `shardkv` beside this Python.
 * A new Python would begin as the preloaded one did: see `inherited_state`.
@@ -9,9 +9,11 @@ environment and exit code. The start is a real one unless all of this holds:
 
 Mark a test whose subject is the start, the command line or the process itself. A fork differs from a new process:
 
-* It has modules that the program never imports. So it needs more memory, and a missing import or a wrong order of imports may
-  go unnoticed. The runs of `tests.surface` really start each command once, and `pytest --real-starts` starts everything so.
-* All forks have the same hash seed. To compare runs with different ones, set PYTHONHASHSEED, which makes the start real.
+* It has modules that the program never imports. So it needs more memory, and a missing import or a wrong order of
+  imports may go unnoticed. The runs of `tests.surface` really start each command once, and `pytest --real-starts`
+  starts everything so.
+* All forks have the same hash seed. To compare runs with different ones, set PYTHONHASHSEED, which makes the start
+  real.
 * Its `cmdline` and `environ` in /proc are those of the preloaded process.
 """
 
@@ -65,8 +67,8 @@ _really_start = subprocess.Popen._execute_child
 
 
 class ForkRequest(NamedTuple):
-    """A program to start. Descriptors come with it: the pipe for its process id, its working directory, and one for each of
-    `numbers`."""
+    """A program to start. Descriptors come with it: the pipe for its process id, its working directory, and one for
+    each of `numbers`."""
 
     program: str
     """The name of a module, or the path of a script."""
@@ -102,7 +104,8 @@ def python_path(environment: Mapping[str, str]) -> list[str]:
 
 
 def program_of(words: list[str], environment: Mapping[str, str], folder: Path) -> tuple[str, list[str], list[str]]:
-    """What these words run, its arguments, and what Python puts first on its path. The name is empty if it is not known."""
+    """What these words run, its arguments, and what Python puts first on its path. The name is empty if it is not
+    known."""
     match words:
         case [sys.executable, "-P", "-m", module, *rest]:
             return module, rest, []
@@ -128,8 +131,8 @@ def adopting_orphans() -> Iterator[None]:
 
 
 class PopenForker:
-    """Forks these `programs` for this process. The first one starts the preloaded process, unless its socket and its process
-    id are given as `preloaded`."""
+    """Forks these `programs` for this process. The first one starts the preloaded process, unless its socket and its
+    process id are given as `preloaded`."""
 
     def __init__(self, programs: tuple[str, ...], preloaded: tuple[socket.socket, int] | None = None) -> None:
         self.enabled = True
@@ -158,7 +161,8 @@ class PopenForker:
         atexit.register(self.close)
 
     def reset_baseline(self) -> None:
-        """Take the present circumstances as the usual ones. For example, a peer inside a test raises a limit for good."""
+        """Take the present circumstances as the usual ones. For example, a peer inside a test raises a limit for
+        good."""
         if (now := inherited_state(os.environ)) != self._circumstances:
             self.close()
             self._environment, self._circumstances = dict(os.environ), now

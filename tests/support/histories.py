@@ -26,8 +26,8 @@ WRONG = REGISTER + "{:type :ok, :f :read, :value 3, :process 0, :time 7000000, :
 
 
 def read_history(lines: Iterable[str], ops: Iterable[str] = KV_OP_NAMES) -> Iterator[Op]:
-    """Read the operations of a file. Empty lines are skipped. `ops` are the names that operations may have; if there are
-    none, every name is allowed. Raises `BadHistory`."""
+    """Read the operations of a file. Empty lines are skipped. `ops` are the names that operations may have; if there
+    are none, every name is allowed. Raises `BadHistory`."""
     names = tuple(ops)
     for number, line in enumerate(lines, 1):
         if not line.strip():

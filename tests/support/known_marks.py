@@ -1,11 +1,11 @@
 """`pytest --known-marks=FILE` does not import the test files in which `-m` would select nothing.
 
-Otherwise each worker of each suite of CI collects all tests. That takes seconds, and the larger process then pays more for
-each fork and each garbage collection.
+Otherwise each worker of each suite of CI collects all tests. That takes seconds, and the larger process then pays more
+for each fork and each garbage collection.
 
 If FILE is missing, the run collects as usual, and writes the marks of all tests there. A test file that is newer than
-FILE, or not listed in it, is always collected. Marks can also come from other files, so use FILE only for one state of the
-checkout, as `.ci/run` does.
+FILE, or not listed in it, is always collected. Marks can also come from other files, so use FILE only for one state of
+the checkout, as `.ci/run` does.
 """
 
 import json
@@ -35,7 +35,8 @@ def files_without_a_match(config: pytest.Config) -> set[str]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """All workers must collect the same, also if another run writes the file while they start. So they do not read it."""
+    """All workers must collect the same, also if another run writes the file while they start. So they do not read
+    it."""
     worker = getattr(config, "workerinput", None)
     config.stash[LEFT_OUT] = worker["left_out"] if worker else files_without_a_match(config)
 

@@ -20,8 +20,8 @@ async def eventually(holds: Callable[[], object]) -> None:
 
 
 def growing_deadlines(first_s: float) -> Iterator[float]:
-    """Yield ever longer deadlines, for a call that must run into its deadline, but only after something else has happened,
-    such as a refusal. The caller leaves the loop when it has."""
+    """Yield ever longer deadlines, for a call that must run into its deadline, but only after something else has
+    happened, such as a refusal. The caller leaves the loop when it has."""
     deadline_s = first_s
     while deadline_s < LIMIT_S:
         yield deadline_s

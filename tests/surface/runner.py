@@ -114,8 +114,8 @@ class Runner:
         self._names = sorted((name.removeprefix("shardkv ") for name, _ in commands()), key=len, reverse=True)
 
     def start(self, line: str, **variables: str) -> Process:
-        """Start a command. `note` ends it. The first run of each command is a real start, which shows that it imports what
-        it needs. So only later runs see what this process has patched."""
+        """Start a command. `note` ends it. The first run of each command is a real start, which shows that it imports
+        what it needs. So only later runs see what this process has patched."""
         words, name = ["shardkv", *shlex.split(line)], self._name_of(line)
         if name in self._really_started:
             return Process(main, words, variables)

@@ -427,7 +427,8 @@ RARE_KEYS = {
 
 
 def _help(run: Runner) -> None:
-    """Some exit codes need a bug in shardkv, and some keys need an accident. This sees only that `--help` names them."""
+    """Some exit codes need a bug in shardkv, and some keys need an accident. This sees only that `--help` names
+    them."""
     for name, command in commands():
         text = " ".join((command.help or "").split())
         for sentence in re.findall(r"Exit codes?\b(.*?)(?:\.(?: |$)|$)", text):

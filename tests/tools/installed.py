@@ -70,8 +70,8 @@ class Install:
         return self.run("bash", "-c", line, cwd=cwd)
 
     def pytest(self, line: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-        """Run a line as a user types it, `pytest ...`, with data inside `cwd`. Plugins that load Hypothesis are off, unless a
-        test of the folder needs pytest-trio."""
+        """Run a line as a user types it, `pytest ...`, with data inside `cwd`. Plugins that load Hypothesis are off,
+        unless a test of the folder needs pytest-trio."""
         less = () if any("mark.trio" in file.read_text() for file in cwd.glob("test_*.py")) else WITHOUT_HYPOTHESIS
         return self.run(self.python, "-m", *shlex.split(line), *less, "--basetemp", cwd / "data", cwd=cwd)
 
@@ -88,7 +88,8 @@ def pip() -> tuple[str, ...]:
 
 
 def made_once(factory: pytest.TempPathFactory, name: str, make: Callable[[Path], object]) -> Path:
-    """A folder that all tests share, also those of pytest-xdist's other workers. The first one that needs it makes it."""
+    """A folder that all tests share, also those of pytest-xdist's other workers. The first one that needs it makes
+    it."""
     base = factory.getbasetemp()
     base = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
     folder, whole = base / name, base / f"{name}.whole"
@@ -150,7 +151,8 @@ def install_release(folder: Path, release: str) -> Path:
 
 
 def copy_without_links(source: Path) -> None:
-    """What a build needs of the checkout, as a zip or a clone without symbolic links has it: a file in place of each link."""
+    """What a build needs of the checkout, as a zip or a clone without symbolic links has it: a file in place of each
+    link."""
     for package in PACKAGES:
         shutil.copytree(
             CHECKOUT / package, source / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")

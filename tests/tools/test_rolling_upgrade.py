@@ -1,4 +1,5 @@
-"""A cluster of an earlier release, installed from git, is upgraded peer by peer while clients of both versions write."""
+"""A cluster of an earlier release, installed from git, is upgraded peer by peer while clients of both versions
+write."""
 
 import json
 import shutil

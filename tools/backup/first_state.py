@@ -1,8 +1,8 @@
 """The initial state and log of each peer of a restored group.
 
-They look like the result of a snapshot at `RESTORED_GROUP_BASE`: a state that has the shards, and an empty log that begins
-after it. So a new member, or a peer that has lost its state, gets a snapshot, and never replays a log that lacks the
-keys.
+They look like the result of a snapshot at `RESTORED_GROUP_BASE`: a state that has the shards, and an empty log that
+begins after it. So a new member, or a peer that has lost its state, gets a snapshot, and never replays a log that lacks
+the keys.
 
 **The rule**: all peers of a group get copies of one state. A state that was written separately would have other
 timestamps, and so another hash.
@@ -121,7 +121,8 @@ class RestoredGroupState:
                 raise StoreError(f"the keys of shard {shard} have changed in their temporary file") from error
 
     def _store_some(self, txn: WriteTxn, pages: Iterator[tuple[bytes, Rows]]) -> bool:
-        """Store rows from `pages` in `txn`, up to about `MAX_TRANSACTION_BYTES`. Return False if `pages` is exhausted."""
+        """Store rows from `pages` in `txn`, up to about `MAX_TRANSACTION_BYTES`. Return False if `pages` is
+        exhausted."""
         size = 0
         for scope, rows in pages:
             store_rows(txn, scope, rows)
@@ -162,7 +163,8 @@ class RestoredGroupState:
 
 
 def fill_restored_log(txn: WriteTxn, membership: Membership) -> None:
-    """Initialize the empty log/ of a restored peer to match its `RestoredGroupState`, so that the peer may vote at once."""
+    """Initialize the empty log/ of a restored peer to match its `RestoredGroupState`, so that the peer may vote at
+    once."""
     init_log_of_new_voter(txn, membership)
     write_hard(txn, HardState(term=RESTORED_GROUP_BASE.term, commit=RESTORED_GROUP_BASE.index))
     write_log_reset_to_snapshot(txn, RESTORED_GROUP_BASE, membership)

@@ -64,8 +64,8 @@ class Installer:
     """An installer of the shards of a first configuration into their groups. Each step of an install may take up to
     `deadline_s`.
 
-    It acts as the `RunningChangeRecord` of its own `Mover`. No controller knows about this change, so none can end or cancel
-    it.
+    It acts as the `RunningChangeRecord` of its own `Mover`. No controller knows about this change, so none can end or
+    cancel it.
     """
 
     def __init__(

@@ -1,11 +1,11 @@
-"""Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `FrozenGroupStandIn` acts as the source group of a move,
-which has already frozen them.
+"""Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `FrozenGroupStandIn` acts as the source group of a
+move, which has already frozen them.
 
     source = ShardSource(StoredShards(view.machine, view.state, time_ms), floor=first_count(num))
     await Mover(change, stored, report, now, level=level).move(Move(shard, source, target))
 
-The keys come from a peer's state (`PeerStateShardRows`), from a backup (`shardkv.tools.backup.spool`), or there are none
-(`EmptyShards`). They keep their values, versions and expiry. Sessions are left behind.
+The keys come from a peer's state (`PeerStateShardRows`), from a backup (`shardkv.tools.backup.spool`), or there are
+none (`EmptyShards`). They keep their values, versions and expiry. Sessions are left behind.
 
 **The rule**: the floor must be above every version that the shard has ever given out, even after the copy was made
 (`shardkv.wire.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with

@@ -74,8 +74,8 @@ KEYS_PUT_DURING_BRIEF_OUTAGE = 5_000
 
 @asynccontextmanager
 async def under_load(system: OurSystem, workload: Workload) -> AsyncIterator[None]:
-    """Run `workload` on `system` in the background during the block, which begins after `LOAD_BEFORE_KILL_S`. The load's
-    results and errors are ignored, so the block may kill the servers."""
+    """Run `workload` on `system` in the background during the block, which begins after `LOAD_BEFORE_KILL_S`. The
+    load's results and errors are ignored, so the block may kill the servers."""
 
     async def load() -> None:
         with suppress(BenchError):
@@ -315,8 +315,8 @@ MEMORY_POLL_S = 0.1
 
 @dataclass
 class PeakMemory:
-    """The highest memory use of any peer, sampled every `MEMORY_POLL_S`. `by` names that peer, and `before` has each peer's
-    use at the start."""
+    """The highest memory use of any peer, sampled every `MEMORY_POLL_S`. `by` names that peer, and `before` has each
+    peer's use at the start."""
 
     memory_bytes: int = 0
     by: str = ""

@@ -198,8 +198,8 @@ class RunningSystemUnderTest:
         return await self.process(name).wait_ended(limit_s)
 
     async def converge(self, limit_s: float = RECOVERY_LIMIT_S) -> float:
-        """Wait until the system has recovered: all members run, and it says that it is ready. Returns how long that took.
-        Raises `NotConverged`."""
+        """Wait until the system has recovered: all members run, and it says that it is ready. Returns how long that
+        took. Raises `NotConverged`."""
         begun = trio.current_time()
         waits_for = "it is not ready"
         with trio.move_on_after(limit_s):

@@ -18,7 +18,8 @@ from shardkv.tools.chaos.places import Place
 
 
 class FaultKind(Enum):
-    """The kinds of faults. Two faults of different kinds may happen together if both kinds are in `PAIRABLE_FAULT_KINDS`."""
+    """The kinds of faults. Two faults of different kinds may happen together if both kinds are in
+    `PAIRABLE_FAULT_KINDS`."""
 
     KILL = "kill"
     PAUSE = "pause"

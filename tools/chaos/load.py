@@ -46,7 +46,8 @@ BLOCKED_THRESHOLD_S = 0.5
 
 @dataclass
 class Second:
-    """What happened in one second of the run. `latencies_s` are the latencies of the operations that were answered in it."""
+    """What happened in one second of the run. `latencies_s` are the latencies of the operations that were answered in
+    it."""
 
     reads: int = 0
     writes: int = 0
@@ -132,9 +133,9 @@ class LoadClient:
         return shardkv.connect(self.addresses, routes=self.routes, **options)
 
     def connect_system(self, deadline_s: float = 10.0, *, stay: bool = False) -> SystemClient:
-        """Connect to a member of your `System`, through a client that it makes. The clients of a run are spread evenly over
-        the members. After an error a client uses another member for a while, unless `stay` is set. The deadline is for
-        gets."""
+        """Connect to a member of your `System`, through a client that it makes. The clients of a run are spread evenly
+        over the members. After an error a client uses another member for a while, unless `stay` is set. The deadline is
+        for gets."""
         assert self.system is not None, "the run has no --system"
         others = list(self.system.members)
         first = others.pop(self.number % len(others))
@@ -152,12 +153,13 @@ class Workload:
     """What the clients of a run do, and whether the result is right. Write a subclass for a workload of your own."""
 
     async def work(self, client: LoadClient) -> None:
-        """Do one operation after another, forever. Each client calls this once, and cancels it at the end. An exception is a
-        violation."""
+        """Do one operation after another, forever. Each client calls this once, and cancels it at the end. An exception
+        is a violation."""
         raise NotImplementedError
 
     async def judge(self, client: LoadClient) -> list[str]:
-        """Called once at the end, when all faults are over and all peers are up. Return what is wrong, one line each."""
+        """Called once at the end, when all faults are over and all peers are up. Return what is wrong, one line
+        each."""
         return []
 
     def history(self) -> Sequence[Op]:

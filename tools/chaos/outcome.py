@@ -1,4 +1,5 @@
-"""The plan of a chaos run and its result, also as numbers. `shardkv chaos --sum` adds up the reports of several runs."""
+"""The plan of a chaos run and its result, also as numbers. `shardkv chaos --sum` adds up the reports of several
+runs."""
 
 from __future__ import annotations
 
@@ -45,8 +46,8 @@ class ChaosPlan:
     system: type[System] | None = None
     """Your own servers. Without it, and without `machine`, the cluster is one of shardkv, as `layout` says."""
     disks: tuple[type[Place], ...] | None = None
-    """The kinds of disks that the peers of a group get, in turn. None means all kinds that this machine has. A group of one
-    peer gets a plain one."""
+    """The kinds of disks that the peers of a group get, in turn. None means all kinds that this machine has. A group of
+    one peer gets a plain one."""
 
 
 @dataclass

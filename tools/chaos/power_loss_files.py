@@ -3,8 +3,8 @@
     STORE/live       what programs see
     STORE/durable    what a power cut would leave
 
-Writes change `live`. A sync copies the changed blocks of a file to `durable`. At a power cut each changed block is lost with
-a certain probability, because a real disk may have written some of them already.
+Writes change `live`. A sync copies the changed blocks of a file to `durable`. At a power cut each changed block is lost
+with a certain probability, because a real disk may have written some of them already.
 
 Creating, renaming and removing files is durable at once. Real file systems can lose that, too.
 """

@@ -286,8 +286,8 @@ async def simulate_machine_suspend(arena: RunningSystemUnderTest, rng: Random) -
 
 @asynccontextmanager
 async def controllers_down(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
-    """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of the
-    client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
+    """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of
+    the client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
     controllers, key, given = unproxied_controller_client(arena), b"{outage}key", await arena.some_leader(0)
     async with shardkv.connect(as_shardkv_system(arena).cluster.address(given), deadline_s=ELECTION_DEADLINE_S) as kv:
         try:

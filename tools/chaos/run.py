@@ -98,8 +98,8 @@ class _ChaosRun:
         self._warn_if_proxy_bypassed()
 
     async def _wait_for_writes(self) -> None:
-        """Wait, at most `FIRST_WRITES_TIMEOUT_S`, until there are as many acknowledged writes as clients. A fault before the
-        first write could not lose anything."""
+        """Wait, at most `FIRST_WRITES_TIMEOUT_S`, until there are as many acknowledged writes as clients. A fault
+        before the first write could not lose anything."""
         with trio.move_on_after(FIRST_WRITES_TIMEOUT_S):
             while self.meter.acknowledged < self.plan.clients:
                 await trio.sleep(0.01)
@@ -182,12 +182,12 @@ async def run_chaos(
 ) -> ChaosOutcome:
     """Start real processes, inject faults while the clients of `workload` use them, and judge the result.
 
-    The report is in `folder`: `report.html`, and `report.json` with the same numbers. After a failure
-    `folder/cluster` has the directories and logs of all processes, of peers for `shardkv inspect`. It must not exist before.
+    The report is in `folder`: `report.html`, and `report.json` with the same numbers. After a failure `folder/cluster`
+    has the directories and logs of all processes, of peers for `shardkv inspect`. It must not exist before.
 
-    `tell` gets a line for each step. `watch` is called once, with what can be observed during the run. All processes end with
-    the call, also if it is cancelled. Raises `UnknownFault`, and `ClusterError`, `ProcessError` or `OSError` if the processes
-    do not start.
+    `tell` gets a line for each step. `watch` is called once, with what can be observed during the run. All processes
+    end with the call, also if it is cancelled. Raises `UnknownFault`, and `ClusterError`, `ProcessError` or `OSError`
+    if the processes do not start.
     """
     chosen = parse_fault_names(plan.faults)
     named = [resolve_alias(word.strip(), [fault.name for fault in chosen]) for word in (plan.faults or "").split(",")]

@@ -159,7 +159,8 @@ class SystemClient:
         await self.call("put", key.decode(), value.decode())
 
     async def call(self, method: str, *args: Any) -> Any:
-        """Call a method of the user's client once. Raises `Unavailable` if it had no effect, and `Maybe` if nobody knows."""
+        """Call a method of the user's client once. Raises `Unavailable` if it had no effect, and `Maybe` if nobody
+        knows."""
         try:
             return await self._call(method, *args)
         except Unavailable:

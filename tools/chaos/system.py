@@ -115,8 +115,8 @@ class ServerProcess:
 class Member:
     """One server of a `System`.
 
-    It must listen on `port`, at 127.0.0.1. The other members and the clients must use `proxy_port`, which leads there through
-    a network that can fail. If it needs several ports, `ports` and `proxy_ports` have all of them.
+    It must listen on `port`, at 127.0.0.1. The other members and the clients must use `proxy_port`, which leads there
+    through a network that can fail. If it needs several ports, `ports` and `proxy_ports` have all of them.
     """
 
     name: str
@@ -162,14 +162,15 @@ class System:
     ports_each: int = 1
     """How many ports a member needs."""
     network_faults: bool = True
-    """Set this to False if a member cannot listen on one port and be known to the others under another. Then only processes
-    and disks fail."""
+    """Set this to False if a member cannot listen on one port and be known to the others under another. Then only
+    processes and disks fail."""
     model: Model | None = None
     """What the members keep if it is not a key/value store, for example `CounterModel()`. The clients then have the
     methods in `operations`, instead of `get` and `put`."""
     operations: Mapping[str, Sequence[Any]] = {}
-    """For a `model`: the names of the operations, each with the values that it can take, as in `{"add": [1, 2], "read": []}`.
-    The clients are called with a key and, if there are any, one of the values: `add(key, 2)`."""
+    """For a `model`: the names of the operations, each with the values that it can take, as in
+    `{"add": [1, 2], "read": []}`. The clients are called with a key and, if there are any, one of the values:
+    `add(key, 2)`."""
     objects: int = 16
     """For a `model`: how many objects are used at a time. Each key is one. With 1, the key is always the same."""
     members: Sequence[Member] = ()
@@ -178,8 +179,8 @@ class System:
     """What `check` has compared, for the report."""
 
     def command(self, member: Member) -> Sequence[str | Path | int]:
-        """The command that runs a member. It is the same for the first start and for each later one. It runs in the current
-        folder, and must not go into the background."""
+        """The command that runs a member. It is the same for the first start and for each later one. It runs in the
+        current folder, and must not go into the background."""
         raise NotImplementedError(f"{type(self).__name__} needs a method `command`")
 
     def client(self, member: Member) -> Any:
@@ -188,8 +189,8 @@ class System:
         raise NotImplementedError(f"{type(self).__name__} needs a method `client`")
 
     def ready(self) -> bool | Awaitable[bool]:
-        """Whether all members work together again after a fault. An exception means that they do not, yet. By default, each
-        member must listen on its first port."""
+        """Whether all members work together again after a fault. An exception means that they do not, yet. By default,
+        each member must listen on its first port."""
         return all(is_listening(member.port) for member in self.members)
 
     def leader(self, members: Sequence[Member]) -> Any:

@@ -137,8 +137,8 @@ def backup(
 ) -> None:
     """Save all keys of a running cluster, or of a folder, to the new FILE. Clients go on meanwhile.
 
-    Each shard is saved as of one moment after the start; different shards have different moments. FILE gets its name only
-    after it was read back, and only you may read it. It needs a token with the role admin.
+    Each shard is saved as of one moment after the start; different shards have different moments. FILE gets its name
+    only after it was read back, and only you may read it. It needs a token with the role admin.
 
     If FILE is -, the backup goes to standard output, through a temporary file, and the summary to standard error.
 
@@ -267,9 +267,9 @@ def format_totals(totals: Totals) -> str:
 def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: bool, **options: Any) -> None:
     """Make a new cluster, or a folder, with the keys of the backup FILE. Nothing is overwritten.
 
-    If --dir has no cluster, one is made on this machine and started, as by `up --detach`. If it is from `shardkv init`, its
-    peers must run, and no group may have joined. If the command is interrupted, run it again. If FILE is -, the backup
-    is read from standard input.
+    If --dir has no cluster, one is made on this machine and started, as by `up --detach`. If it is from `shardkv init`,
+    its peers must run, and no group may have joined. If the command is interrupted, run it again. If FILE is -, the
+    backup is read from standard input.
 
     The keys keep their versions. The next write of each gets one above the floor, which is far above all earlier ones.
 

@@ -88,8 +88,8 @@ def chaos(
     (report.json) and every operation (history.jsonl, for `shardkv check`). After a failure there are also all
     directories and logs (cluster/), and, if the answers are wrong, a picture of them (history.html).
 
-    With --system these are the servers of your class, a subclass of shardkv.testing.System. Otherwise they are a cluster of
-    shardkv, of the size that --peers, --groups and --replicas say.
+    With --system these are the servers of your class, a subclass of shardkv.testing.System. Otherwise they are a
+    cluster of shardkv, of the size that --peers, --groups and --replicas say.
 
     \b
     Example: shardkv chaos --minutes 1 --faults kill,partition --seed 7

@@ -61,8 +61,8 @@ def check(
     as_json: bool,
 ) -> None:
     """Check whether a history of operations is linearizable, or its transactions serializable.
-    docs/reference/history-format.md describes the file; - reads standard input. It may also be a Jepsen history in EDN or
-    JSON, and may be gzipped.
+    docs/reference/history-format.md describes the file; - reads standard input. It may also be a Jepsen history in EDN
+    or JSON, and may be gzipped.
 
     \b
     Examples: shardkv check history.jsonl --html why.html

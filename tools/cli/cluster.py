@@ -341,8 +341,8 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
     Another address for the same peer is refused.
 
     If `shardkv up` runs the cluster, the peer is started, and the command waits until it votes. If `shardkv init` made
-    it, the command writes the peer's files into --dir. Copy them to its machine, and run `shardkv serve --new NAME.toml`
-    there. A peer without a settings file needs no files: start it before this command.
+    it, the command writes the peer's files into --dir. Copy them to its machine, and run
+    `shardkv serve --new NAME.toml` there. A peer without a settings file needs no files: start it before this command.
 
     \b
     Examples: shardkv peer add server-0-3

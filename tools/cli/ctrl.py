@@ -155,8 +155,8 @@ def history(
 ) -> None:
     """List all configurations with their times.
 
-    Each line has the number, when the change began (UTC), how long it took, and which group owned which shard. A rebuild,
-    a recovery and a restore have a second line that says what was done. They may skip some numbers.
+    Each line has the number, when the change began (UTC), how long it took, and which group owned which shard. A
+    rebuild, a recovery and a restore have a second line that says what was done. They may skip some numbers.
 
     \b
     Example: shardkv ctrl history
@@ -420,8 +420,8 @@ def _parse_request_id(text: str | None) -> bytes | None:
 def request(request: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
     """Show the outcome of a join, leave or move that timed out.
 
-    The error message of that command contains the REQUEST, 32 hex digits. `ctrl status` also shows it while it waits, and
-    `ctrl history --json` afterwards.
+    The error message of that command contains the REQUEST, 32 hex digits. `ctrl status` also shows it while it waits,
+    and `ctrl history --json` afterwards.
 
     \b
     Example: shardkv ctrl request 8f0c5a1de2b34c7796a0e1d2c3b4a596

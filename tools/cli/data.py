@@ -227,8 +227,8 @@ def delete(
     Example: shardkv delete greeting
              shardkv delete --prefix session/
 
-    JSON keys: key, version; with --prefix: deleted. Exit codes: 1 KEY is missing or has another version, 4 it may have been
-    deleted, or only a part of the prefix was.
+    JSON keys: key, version; with --prefix: deleted. Exit codes: 1 KEY is missing or has another version, 4 it may have
+    been deleted, or only a part of the prefix was.
     """
     if key is not None and prefix is None:
         old = with_client(folder, connect, deadline, lambda kv: kv.delete(key_of(key), version))
@@ -305,8 +305,8 @@ def scan(
     \b
     Example: shardkv scan --prefix user/ --limit 10
 
-    JSON keys, one object per key: key, version, value. If one is not UTF-8, it is key_base64 or value_base64. A key that
-    expires also has expires_ms, in milliseconds since 1970. `shardkv load` reads these lines.
+    JSON keys, one object per key: key, version, value. If one is not UTF-8, it is key_base64 or value_base64. A key
+    that expires also has expires_ms, in milliseconds since 1970. `shardkv load` reads these lines.
     """
     from shardkv.client.expiry_scan import ExpiryScan
 

@@ -90,9 +90,9 @@ def load(
     Example: shardkv load prices.csv
              shardkv scan --json --dir old | shardkv load - --dir new
 
-    JSON keys: written; the skipped rows existing, expired and locks; unknown (rows that may have been written); line (the
-    input is loaded up to it). With --dry-run, one object per key instead: key, version, value.
-    Exit codes: 2 bad input, 3 it failed before any write, 4 it failed after some rows were or may have been written.
+    JSON keys: written; the skipped rows existing, expired and locks; unknown (rows that may have been written); line
+    (the input is loaded up to it). With --dry-run, one object per key instead: key, version, value. Exit codes: 2 bad
+    input, 3 it failed before any write, 4 it failed after some rows were or may have been written.
     """
     if create and (connect is not None or dry_run):
         raise click.UsageError("--create cannot be combined with --connect, SHARDKV_CONNECT or --dry-run")

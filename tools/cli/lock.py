@@ -75,8 +75,8 @@ def lock(
     cluster.
 
     The exit code is that of the command; 128 + N if signal N ended it; 127 if there is no such command, and 126 if it
-    cannot be run. If the lock is lost, for example because the network is down, the command is ended, first with SIGTERM
-    and then with SIGKILL. Signals are passed on to the command.
+    cannot be run. If the lock is lost, for example because the network is down, the command is ended, first with
+    SIGTERM and then with SIGKILL. Signals are passed on to the command.
 
     The command gets a fencing token in SHARDKV_LOCK_TOKEN: a number that increases with each holder of the lock.
 

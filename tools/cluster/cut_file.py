@@ -1,6 +1,7 @@
 """The faults of links and disks in a test's cluster, and the file that tells real peers of them.
 
-A peer reads the file at each use. So a fault holds at once, also for peers that are paused, restart, or are added later.
+A peer reads the file at each use. So a fault holds at once, also for peers that are paused, restart, or are added
+later.
 
 **The rule**: a peer obeys the file only if a test held its lock when the peer started, and only while that lasts. The
 file of a test that was killed, or in a copy of the directory, has no effect.
@@ -63,8 +64,8 @@ class Cuts(NamedTuple):
 class DiskFaults(NamedTuple):
     """What is wrong with the disk of one peer. Each commit takes `delay_s` longer.
 
-    With `has_long_log`, the peer behaves as if its log were over its size limit: it compacts the log after each flush, and
-    each flush takes `FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S` longer.
+    With `has_long_log`, the peer behaves as if its log were over its size limit: it compacts the log after each flush,
+    and each flush takes `FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S` longer.
     """
 
     delay_s: float = 0.0
@@ -95,7 +96,8 @@ class CutFile:
     def write(
         self, cuts: Cuts, disks: Mapping[str, DiskFaults], addresses: Mapping[str, str], silent: Iterable[str] = ()
     ) -> None:
-        """Put these faults into force, all at one instant. Each `silent` peer is also isolated, until its next start."""
+        """Put these faults into force, all at one instant. Each `silent` peer is also isolated, until its next
+        start."""
         self._silent |= {name: pid_file(self._folder, name).read_text() for name in silent}
         names = {at: name for name, at in addresses.items()}
         new = self._folder / f"{FAULTS_FILE}.new"

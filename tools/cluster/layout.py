@@ -30,8 +30,8 @@ class Layout(Tuning):
     """What a new cluster consists of: `ctrl_peers` controllers, and `groups` shard groups of `replicas` peers.
 
     With `join`, all groups share the shards from the beginning. Otherwise group 1 owns all, and the others wait. Each
-    peer keeps `keep_exports` exports. `redis` is the first port for Redis' clients, 0 for none. (An existing cluster can
-    get one later.) With a `source`, the cluster begins with its keys.
+    peer keeps `keep_exports` exports. `redis` is the first port for Redis' clients, 0 for none. (An existing cluster
+    can get one later.) With a `source`, the cluster begins with its keys.
     """
 
     ctrl_peers: int = 3

@@ -346,8 +346,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return manifest
 
     def _read_tuning(self, name: str) -> dict[str, object] | None:
-        """Return the `TUNING_SETTINGS` values in the settings file of the peer `name`, or None if the file is missing or
-        invalid."""
+        """Return the `TUNING_SETTINGS` values in the settings file of the peer `name`, or None if the file is missing
+        or invalid."""
         with suppress(SettingsError):
             return fields_of(read_settings(settings_file(self.folder, name)), TUNING_SETTINGS)
         return None
@@ -384,7 +384,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return [replace(manifest.settings(self.folder, gid, peer), level=level) for peer in manifest.groups[gid].peers]
 
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
-        """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
+        """Create the directories of a group that has never run. If some exist, they are from an `up` that was
+        killed."""
         from shardkv.ctrler.process import create_controller_directory
         from shardkv.peer.raft_replica import create_peer_directory
 
@@ -624,8 +625,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             await process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)
 
     async def _stop_peers(self, names: Sequence[str]) -> None:
-        """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL. A peer that is saving its
-        deleted files is not killed; `ProcessError` says so."""
+        """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL. A peer that is saving
+        its deleted files is not killed; `ProcessError` says so."""
         if not names:
             return
         manifest, listed = self.manifest, self.addresses()
@@ -765,7 +766,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         await self.process(name).wait_event("listening", limit_s)
 
     def _check_version_floor(self, names: Sequence[str]) -> None:
-        """Raise `ClusterError` if one of these peers would start, and might give out the versions of the exported cluster."""
+        """Raise `ClusterError` if one of these peers would start, and might give out the versions of the exported
+        cluster."""
         if self.manifest.origin.kind == "import" and not set(names) <= set(self.running()):
             raise ClusterError(f"{self.folder}: its imported peers have no floor of versions yet: run `shardkv up`")
 

@@ -12,7 +12,8 @@ from shardkv.tools.common.failure import warn
 
 
 class DiskSpaceWaitingStore(RemoteStore):
-    """A `RemoteStore` whose puts also wait for disk space, as the copy of a shard does. The caller sets the deadline."""
+    """A `RemoteStore` whose puts also wait for disk space, as the copy of a shard does. The caller sets the
+    deadline."""
 
     _has_warned = False
 

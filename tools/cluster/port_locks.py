@@ -1,7 +1,8 @@
 """Locks on ports, which keep other clusters off the port of a peer that is down.
 
-The lock of a TCP port is a UDP socket that is bound to the same number on loopback. It does not hinder the peer. The kernel
-frees it when its owner dies, and it counts for all users and programs that share the ports, without a common folder.
+The lock of a TCP port is a UDP socket that is bound to the same number on loopback. It does not hinder the peer. The
+kernel frees it when its owner dies, and it counts for all users and programs that share the ports, without a common
+folder.
 """
 
 from __future__ import annotations

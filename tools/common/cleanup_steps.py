@@ -39,7 +39,8 @@ def first_cleanup_step(steps: Sized, errors: Iterable[BaseException]) -> int:
 
 
 def _cancellations_behind(error: BaseException) -> list[BaseException]:
-    """Return the cancellations that a timeout has turned into this error. A `finally` inside its block sees only those."""
+    """Return the cancellations that a timeout has turned into this error. A `finally` inside its block sees only
+    those."""
     if not isinstance(error, trio.TooSlowError) or error.__context__ is None:
         return []
     return [leaf for leaf in _leaves(error.__context__) if isinstance(leaf, trio.Cancelled)]

@@ -1,11 +1,12 @@
 """Network cuts: which hosts do not reach which others.
 
-A *link* is a pair of hosts, `(source, target)`. A cut is a set of links on which nothing arrives. Everything that cuts a
-network takes its cuts from here: the simulation (`shardkv simulate`), chaos with real processes, and the faults for
+A *link* is a pair of hosts, `(source, target)`. A cut is a set of links on which nothing arrives. Everything that cuts
+a network takes its cuts from here: the simulation (`shardkv simulate`), chaos with real processes, and the faults for
 users' tests. This module chooses the links, and `CutLinks` holds them for both simulated networks.
 
 To add a kind, write a function that draws it, and a `Cut` with its name and description in `CUTS`. Chaos and users'
-tests then have it. The simulation also needs a function in `shardkv.tools.simulate.faults`, which says how often it comes.
+tests then have it. The simulation also needs a function in `shardkv.tools.simulate.faults`, which says how often it
+comes.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ Link = tuple[str, str]
 
 @dataclass(frozen=True, slots=True)
 class Hosts:
-    """The hosts of a network, from the point of view of one peer. All sequences need a fixed order, or equal seeds would
-    give different cuts."""
+    """The hosts of a network, from the point of view of one peer. All sequences need a fixed order, or equal seeds
+    would give different cuts."""
 
     everybody: Sequence[str]
     """All hosts: the peers of all groups, and the clients."""

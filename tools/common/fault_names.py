@@ -1,4 +1,5 @@
-"""The names of faults. A name means the same in both simulators and in `shardkv chaos`: see `docs/reference/faults.md`."""
+"""The names of faults. A name means the same in both simulators and in `shardkv chaos`: see
+`docs/reference/faults.md`."""
 
 from __future__ import annotations
 

@@ -40,7 +40,8 @@ COLOUR_PALETTE = (
 )
 """The palette for terms, groups and series, indexed by their number. White text is readable on every colour."""
 Colour = int | str
-"""An index into `COLOUR_PALETTE`, or one of the names below, whose colours differ between the light and the dark theme."""
+"""An index into `COLOUR_PALETTE`, or one of the names below, whose colours differ between the light and the dark
+theme."""
 COLOUR_BAD, COLOUR_MUTED, COLOUR_TEXT, COLOUR_LEADER, COLOUR_NEUTRAL = "bad", "quiet", "ink", "lead", "calm"
 
 
@@ -296,9 +297,9 @@ _ROLE_VERBS = {"leader": "leads", "candidate": "asks for votes", "follower": "fo
 
 
 def role_spans(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: int = 0) -> Iterator[Span]:
-    """Yield a span (of a kind in `ROLE_SPAN_KINDS`) for each period in which a peer had one Raft role. Each of `changes` is
-    (time, role, term), where the role "" means that the peer went down. `end` is where the lane ends. For `zero_ms`,
-    see `Axis`."""
+    """Yield a span (of a kind in `ROLE_SPAN_KINDS`) for each period in which a peer had one Raft role. Each of
+    `changes` is (time, role, term), where the role "" means that the peer went down. `end` is where the lane ends. For
+    `zero_ms`, see `Axis`."""
     for (begin, role, term), (until, _, _) in pairwise([*changes, (end, "", 0)]):
         if role:
             when = " to ".join(_format_utc(zero_ms, at)[11:] if zero_ms else f"{at:.3f}" for at in (begin, until))

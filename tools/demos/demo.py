@@ -1,9 +1,9 @@
 """`shardkv demo`: the scenario TestRaftPeerDown5D with real processes. A group of controllers loses a peer,
 continues, and gets the peer back from its own disk.
 
-The scenario: 60 puts and 60 gets; `kill -9` of a controller; group 2 joins; 60 gets; group 1 leaves; a query. Each
-put has its own key, and the calls come one after another. Before the kill, with the clocks stopped, the controllers write
-a snapshot and store one more configuration.
+The scenario: 60 puts and 60 gets; `kill -9` of a controller; group 2 joins; 60 gets; group 1 leaves; a query. Each put
+has its own key, and the calls come one after another. Before the kill, with the clocks stopped, the controllers write a
+snapshot and store one more configuration.
 
 Then the killed peer starts again. It has recovered only if all this is true:
 

@@ -1,5 +1,5 @@
-"""Five accidents to practise `shardkv inspect` with. `shardkv story NAME DIR` creates one; docs/inspecting/what-happened.md
-and accidents.md explain them.
+"""Five accidents to practise `shardkv inspect` with. `shardkv story NAME DIR` creates one;
+docs/inspecting/what-happened.md and accidents.md explain them.
 
 Each accident happens in a simulated cluster. Then the disks of its peers are written to real directories, exactly as
 the peers had committed them.

@@ -139,15 +139,16 @@ class Peer:
     """The index of its snapshot: state/ has the effects of the entries up to there, and a start applies the later ones
     again. 0 if no entry is in state/ yet, or if the peer has no log. None if state/ cannot be read."""
     vote: str | None = None
-    """The name of the peer that it has voted for in `term`, which may be its own. None if it has not voted in that term. A
-    peer with a new or repaired disk stores its own name when it has caught up, so that it cannot vote twice in that term."""
+    """The name of the peer that it has voted for in `term`, which may be its own. None if it has not voted in that
+    term. A peer with a new or repaired disk stores its own name when it has caught up, so that it cannot vote twice in
+    that term."""
 
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
-        """Yield the entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or more
-        also the compacted ones in the peer's recent past.
+        """Yield the entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or
+        more also the compacted ones in the peer's recent past.
 
-        If some of those are gone, the logger ``shardkv`` warns. If some are damaged, it yields all others and then raises
-        `DiskError`.
+        If some of those are gone, the logger ``shardkv`` warns. If some are damaged, it yields all others and then
+        raises `DiskError`.
         """
         first, last = operator.index(first), None if last is None else operator.index(last)
         with _as_disk_errors():
@@ -169,10 +170,11 @@ class Peer:
             return tuple(from_json(Start, row) for row in ask("starts", self.directory))
 
     def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
-        """Return the state after the entry at `index`, committed or not; by default after all that are certainly committed.
+        """Return the state after the entry at `index`, committed or not; by default after all that are certainly
+        committed.
 
-        Only keys that begin with `prefix` are in it, all of them in memory. Raises `DiskError`, also if the index is beyond
-        the log, or compacted and in neither the recent past nor a kept export.
+        Only keys that begin with `prefix` are in it, all of them in memory. Raises `DiskError`, also if the index is
+        beyond the log, or compacted and in neither the recent past nor a kept export.
         """
         prefix = prefix.encode() if isinstance(prefix, str) else prefix
         if index is not None and (index := operator.index(index)) < 0:
@@ -182,8 +184,8 @@ class Peer:
             has_log = head.store != "kvsrv"
             is_controller = _is_controller(head)
             options = PeerWithSiblings(self.directory).query_options(None, through_log=has_log)
-            # A controller is read whole: the records of its configurations are needed whatever the prefix.
-            # The limit means all rows. The reader takes one more to see if any is left, and `islice` allows `sys.maxsize`.
+            # A controller is read whole: the records of its configurations are needed whatever the prefix. The limit
+            # means all rows. The reader takes one more to see if any is left, and `islice` allows `sys.maxsize`.
             options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
             if index is None:
                 # This needs only the stored state and the committed entries after it, so it also works without a log.
@@ -272,7 +274,8 @@ class Event:
     other: int | None = None
     """The number of the peer that was voted for or followed."""
     index: int | None = None
-    """The index of its entry, of the first dropped entry, or of the last entry of a snapshot or a log that has caught up."""
+    """The index of its entry, of the first dropped entry, or of the last entry of a snapshot or a log that has caught
+    up."""
     last_index: int | None = None
     """Of a truncation: the last dropped entry."""
     until_ms: int | None = None
@@ -286,8 +289,8 @@ class Event:
     start: Start | None = None
     """Of a start: what the peer recovered."""
     cause: str | None = None
-    """Of an election: ``"timeout"``, ``"dead-leader"``, ``"hand-over"`` or ``"start"``. Of a leader that steps down or is
-    deposed: ``"paused"``, ``"no-majority"`` or ``"cut-off"``. None if the journal does not say."""
+    """Of an election: ``"timeout"``, ``"dead-leader"``, ``"hand-over"`` or ``"start"``. Of a leader that steps down or
+    is deposed: ``"paused"``, ``"no-majority"`` or ``"cut-off"``. None if the journal does not say."""
 
 
 @dataclass(frozen=True)
@@ -297,8 +300,8 @@ class Disks:
     directory: Path
     """The directory that was opened."""
     peers: Mapping[str, Peer] = field(hash=False)
-    """The peers that can be read, by name. If directories on several machines have one name, all but the last are under their
-    relative paths."""
+    """The peers that can be read, by name. If directories on several machines have one name, all but the last are under
+    their relative paths."""
     unreadable: Mapping[str, str] = field(hash=False)
     """For each peer that cannot be read or whose directory is missing, the reason, by the peer's name."""
     set_aside: tuple[Path, ...] = ()
@@ -308,8 +311,8 @@ class Disks:
     def configurations(self) -> tuple[ShardConfig, ...]:
         """Return the configurations that have been in force, oldest first, as the controllers' disks show them.
 
-        The logger ``shardkv`` warns if those disks are too few, old or forked. Raises `DiskError` if no controller can be
-        read.
+        The logger ``shardkv`` warns if those disks are too few, old or forked. Raises `DiskError` if no controller can
+        be read.
         """
         places = [peer.directory for peer in self.peers.values() if peer.gid == 0]
         with _as_disk_errors():
@@ -397,8 +400,8 @@ def open_peer(directory: Path) -> Peer:
 
 
 def open(directory: str | os.PathLike[str]) -> Disks:
-    """Open the directory of a cluster, of one peer, or of `shardkv.open`. Raises `DiskError` if it is none of these, or has
-    peers of several clusters. Peers that are damaged or missing are no error: they are in `Disks.unreadable`."""
+    """Open the directory of a cluster, of one peer, or of `shardkv.open`. Raises `DiskError` if it is none of these, or
+    has peers of several clusters. Peers that are damaged or missing are no error: they are in `Disks.unreadable`."""
     path = Path(directory).absolute()
     scope = discover_peers([path])
     found = [*scope.lost, *scope.places]
@@ -436,9 +439,9 @@ def cluster_state(
 ) -> ClusterState:
     """Read the committed keys that begin with `prefix`, all in memory.
 
-    `paths` are directories of a cluster or of its peers, or one backup. `at` is a datetime (local time if it has no zone),
-    seconds since 1970, or a text as for ``inspect scan --at`` (UTC if it has no zone). Raises `DiskError` if a shard cannot
-    be read, for example because the time is no longer kept.
+    `paths` are directories of a cluster or of its peers, or one backup. `at` is a datetime (local time if it has no
+    zone), seconds since 1970, or a text as for ``inspect scan --at`` (UTC if it has no zone). Raises `DiskError` if a
+    shard cannot be read, for example because the time is no longer kept.
     """
     if not paths:
         raise TypeError("cluster_state() needs a directory or a backup")

@@ -66,7 +66,8 @@ def required_move_steps(
             owners[shard] = new
             steps.setdefault(new, {})[shard] = RequiredMoveStep(num, True)
             steps.setdefault(old, {})[shard] = RequiredMoveStep(num, False)
-    # A group serves a shard only after the old owner has frozen it. That proves steps of changes that are not in force yet.
+    # A group serves a shard only after the old owner has frozen it. That proves steps of changes that are not in force
+    # yet.
     for gid, held in happened.items():
         for shard, record in held.items():
             # `brought_by` is the change that installed the shard. One up to `current` proves nothing here: after a

@@ -1,7 +1,7 @@
 """The top-level names `tools`, `store`, `raftlog` and `ctrler`, for a process that has imported `shardkv.legacy`.
 
-An old module is a new module object with the members of today's, and with its old names. So no code is loaded twice, and
-today's modules do not change. If the project has a package or module of such a name itself, that one is imported.
+An old module is a new module object with the members of today's, and with its old names. So no code is loaded twice,
+and today's modules do not change. If the project has a package or module of such a name itself, that one is imported.
 """
 
 from __future__ import annotations

@@ -229,7 +229,8 @@ def read_cluster(
     needed = {0}.union(*(config.groups for config in configs))
     if groups[0].doubt:  # without a configuration to go by, each group may have keys
         needed.update(peers)
-    # A needed group without a directory must yield a doubt. One that is not needed may still have a shard's newest copy.
+    # A needed group without a directory must yield a doubt. One that is not needed may still have a shard's newest
+    # copy.
     for gid in sorted((peers.keys() | needed) - {0}):
         tell(f"reading group {gid}")
         groups[gid] = _read_group(gid, peers.get(gid, []), shards)
@@ -343,8 +344,8 @@ def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[Sha
         return copy, False
     # A copy is deleted only after its move, so a later deletion means that there was a newer copy.
     moved_on = any(other.state == SHARD_DELETED and other.num > copy.num for other in copies.values())
-    # A shard with keys stays with its group even if a change gives it to nobody. A copy with a higher number is newer than
-    # the controllers' disks.
+    # A shard with keys stays with its group even if a change gives it to nobody. A copy with a higher number is newer
+    # than the controllers' disks.
     in_force = gid in owners or NO_OWNER_GID in owners or copy.num > configs[0].num
     return copy, in_force and not moved_on
 

@@ -216,8 +216,8 @@ class OldMachine:
             return
         if items and items[0] <= rest[0]:  # a chunk must advance the position
             return
-        # A newer change replaces what an earlier one has left, but never a served shard. The first release also accepted an
-        # install without a chunk before it.
+        # A newer change replaces what an earlier one has left, but never a served shard. The first release also
+        # accepted an install without a chunk before it.
         begins_a_copy = tag in (_TAG_CHUNK, _TAG_INSTALL) and num > shard.num and shard.state != SHARD_SERVING
         if begins_a_copy:
             shard = self.shards[number] = OldShard(SHARD_STAGING, num)
@@ -230,7 +230,8 @@ class OldMachine:
             case [shard.position, bytes()] if tag == _TAG_CHUNK and staging:  # only the chunk that comes next
                 shard.add_chunk(items)
             case [[rows, _, of_rows, sessions, of_sessions, tick, horizon, last]] if tag == _TAG_INSTALL and staging:
-                # These are the source's totals and last position. An install that comes before the last chunk is ignored.
+                # These are the source's totals and last position. An install that comes before the last chunk is
+                # ignored.
                 wanted = (rows, int.from_bytes(of_rows)), (sessions, int.from_bytes(of_sessions)), last
                 if (shard.totals, shard.arrived, shard.position) == wanted:
                     shard.state, shard.tick, shard.horizon = SHARD_SERVING, tick, horizon
@@ -240,8 +241,8 @@ class OldMachine:
             case [] if tag == _TAG_DELETE_SHARD and shard.state == SHARD_FROZEN:
                 self.shards[number] = OldShard(SHARD_DELETED, num)
             case [] if tag == _TAG_KEEP_SHARD:
-                # Change `num` was to give the shard to nobody, but it stays. Raising its number shuts out a late freeze. A
-                # shard that is frozen for another group does not thaw: that group might serve it already.
+                # Change `num` was to give the shard to nobody, but it stays. Raising its number shuts out a late
+                # freeze. A shard that is frozen for another group does not thaw: that group might serve it already.
                 if shard.state == SHARD_SERVING or (shard.state, shard.num, shard.target) == (
                     SHARD_FROZEN,
                     num,

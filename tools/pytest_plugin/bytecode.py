@@ -15,7 +15,8 @@ import pytest
 
 
 class _SkipRewriting:
-    """An import finder that passes shardkv's modules to the finders behind pytest's, so other import hooks still work."""
+    """An import finder that passes shardkv's modules to the finders behind pytest's, so other import hooks still
+    work."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Find a module of shardkv without pytest. Return None for all others."""

@@ -1,7 +1,7 @@
 """Work out which of a test's functions start a cluster with `shardkv_both`, before any of them has run.
 
-The fixtures' arguments alone do not tell: a function may take `shardkv_both` and not use it, or get it wrapped in a factory
-fixture of the user's. So this module reads their source.
+The fixtures' arguments alone do not tell: a function may take `shardkv_both` and not use it, or get it wrapped in a
+factory fixture of the user's. So this module reads their source.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ class _NamesReadAndCalled(NamedTuple):
 def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collection[str]) -> set[str]:
     """Return the names of those `functions` that start a cluster.
 
-    `functions` has the fixtures, each after those that it needs, and then the test. A fixture has several functions if it
-    uses one that it overrides. `run_in_trio` names those that pytest-trio runs; the others cannot start a cluster themselves.
+    `functions` has the fixtures, each after those that it needs, and then the test. A fixture has several functions if
+    it uses one that it overrides. `run_in_trio` names those that pytest-trio runs; the others cannot start a cluster
+    themselves.
     """
     names = {name: _names_in(bodies) for name, bodies in functions.items()}
     called = {name for used in names.values() for name in used.called}
@@ -36,7 +37,8 @@ def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collec
     starters: set[str] = set()
     for name, used in names.items():
         if used.read & factories:
-            # A fixture that others call may also have started the cluster itself, and yield a function such as `client`.
+            # A fixture that others call may also have started the cluster itself, and yield a function such as
+            # `client`.
             only_passes_it_on = name not in run_in_trio or (name in called and not used.entered & factories)
             (factories if only_passes_it_on else starters).add(name)
     return starters
@@ -59,7 +61,8 @@ def _names_in(functions: Iterable[Any]) -> _NamesReadAndCalled:
 
 
 def _async_with_function_names(parent: ast.AST) -> Iterator[str]:
-    """Yield each `name` of `async with name(...)` or `enter_async_context(name(...))`, but not from nested functions."""
+    """Yield each `name` of `async with name(...)` or `enter_async_context(name(...))`, but not from nested
+    functions."""
     for node in ast.iter_child_nodes(parent):
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
@@ -75,7 +78,8 @@ def _parse_function(function: Any) -> ast.AST | None:
     """Return a function's syntax tree, or None if its source is not available."""
     try:
         source = inspect.getsource(function)
-        # The import has already warned of an invalid escape. Under the test's filters, that could be a `SyntaxError` now.
+        # The import has already warned of an invalid escape. Under the test's filters, that could be a `SyntaxError`
+        # now.
         with warnings.catch_warnings(action="ignore"):
             # A method is indented, and `dedent` fails if one of its strings has a line that is not.
             statement = ast.parse(f"if True:\n{source}" if source[0].isspace() else source).body[0]

@@ -1,8 +1,8 @@
 """The marker `sim_cluster_sweep`: a test runs again for each crash of its cluster
 (`shardkv.tools.testkit.sim_cluster.point_sweep`).
 
-As with `sim_sweep`, those runs are not reported. pytest then runs the test as usual, with the first crash that failed if
-there is one. The hooks of `shardkv.tools.pytest_plugin.sweep` report the verdict.
+As with `sim_sweep`, those runs are not reported. pytest then runs the test as usual, with the first crash that failed
+if there is one. The hooks of `shardkv.tools.pytest_plugin.sweep` report the verdict.
 """
 
 from __future__ import annotations

@@ -160,7 +160,8 @@ def _failed_test(item: pytest.Item, error: BaseException | None, message: str, s
 def _innermost_frame_in_test_file(
     item: pytest.Item, frames: Sequence[tuple[FrameType, int]]
 ) -> tuple[FrameType, int] | None:
-    """Return the innermost frame in the test's file, or in that of its function if the test is inherited or imported."""
+    """Return the innermost frame in the test's file, or in that of its function if the test is inherited or
+    imported."""
     code = getattr(getattr(item, "function", None), "__code__", None)
     files = {str(file_of(item))}
     if code is not None and not hasattr(getattr(item, "function", None), "__wrapped__"):

@@ -49,8 +49,8 @@ def add_failure_pages(config: pytest.Config) -> None:
 
 
 def cancel_pytest_timeout(item: pytest.Item) -> None:
-    """Stop pytest-timeout for a test that has raised. That plugin does so itself, but only after the report, and a timeout
-    that strikes in a report's hook ends all of pytest."""
+    """Stop pytest-timeout for a test that has raised. That plugin does so itself, but only after the report, and a
+    timeout that strikes in a report's hook ends all of pytest."""
     if (cancel := getattr(item.config.hook, "pytest_timeout_cancel_timer", None)) is not None:
         cancel(item=item)
 
@@ -106,7 +106,8 @@ def _time_limit() -> Iterator[None]:
 
 
 def _escape_lone_surrogates(text: str) -> str:
-    """Escape lone surrogates, as in a file name that is no UTF-8. With one in a report, xdist would end the whole run."""
+    """Escape lone surrogates, as in a file name that is no UTF-8. With one in a report, xdist would end the whole
+    run."""
     return text.encode(errors="backslashreplace").decode()
 
 

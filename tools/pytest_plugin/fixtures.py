@@ -64,9 +64,9 @@ def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[S
 
 @pytest.fixture
 def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., ProcessCluster]]:
-    """Starts clusters of real processes: `async with shardkv_cluster(groups=1) as cluster`, or `with` in a test without
-    `async`. All processes end with the test, also if it fails. With `machine=Counter` the peers run your own state machine,
-    and the cluster is a `ProcessGroup`."""
+    """Starts clusters of real processes: `async with shardkv_cluster(groups=1) as
+    cluster`, or `with` in a test without `async`. All processes end with the test, also if it fails. With
+    `machine=Counter` the peers run your own state machine, and the cluster is a `ProcessGroup`."""
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
     made: list[ProcessCluster] = []
@@ -100,7 +100,8 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
 def shardkv_both(
     request: pytest.FixtureRequest, shardkv_seed: int, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ClusterFactory]:
-    """Runs an `async def` test on real processes and in a simulation: `async with shardkv_both(groups=1) as cluster`."""
+    """Runs an `async def` test on real processes and in a simulation:
+    `async with shardkv_both(groups=1) as cluster`."""
     item, state = request.node, state_of(request.node)
     if why := both_fixture_error(item):
         pytest.fail(why, False)

@@ -41,7 +41,8 @@ def parse_seed_range(text: str) -> range:
 
 
 def parse_crash_points(text: str) -> str:
-    """Check a choice of crash points. The losses and faults are those of `testkit.world`, which must not be imported yet."""
+    """Check a choice of crash points. The losses and faults are those of `testkit.world`, which must not be imported
+    yet."""
     cut = "[1-9][0-9]*:(lost|kept|torn[123]|state[1-9][0-9]*)"
     fault = "f?[1-9][0-9]*:(reset|silent-links|clogged-links|unreachable|dns-error|cancel)"
     stop = "[fk]?[1-9][0-9]*:(kill|pause)"

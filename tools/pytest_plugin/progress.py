@@ -118,7 +118,8 @@ class _SessionProgress:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_keyboard_interrupt(self, excinfo: Any) -> None:
-        """Keep the reports of the interrupted work for the summary. As notes, pytest would print them inside a heading."""
+        """Keep the reports of the interrupted work for the summary. As notes, pytest would print them inside a
+        heading."""
         if not isinstance(error := excinfo.value, KeyboardInterrupt) or isinstance(error, pytest.Session.Interrupted):
             return
         if notes := getattr(error, "__notes__", None):

@@ -1,5 +1,5 @@
-"""Tests with the fixture `shardkv_both`. pytest-trio runs both halves, so users' fixtures behave alike in them. Its marker
-takes the function to use for `trio.run`, and for the simulated half that is `World.run`."""
+"""Tests with the fixture `shardkv_both`. pytest-trio runs both halves, so users' fixtures behave alike in them. Its
+marker takes the function to use for `trio.run`, and for the simulated half that is `World.run`."""
 
 from __future__ import annotations
 

@@ -34,7 +34,8 @@ _REMOTE_RUNS_CONFIG_ATTR = "_shardkv_elsewhere"
 """The attribute of pytest's config object that holds the `ExecutorAndFutures`."""
 
 
-# --- where pytest was started ------------------------------------------------------------------------------------------
+# --- where pytest was started
+# ------------------------------------------------------------------------------------------
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -117,7 +118,8 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         executor.shutdown()
 
 
-# --- the worker --------------------------------------------------------------------------------------------------------
+# --- the worker
+# --------------------------------------------------------------------------------------------------------
 
 
 def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> ReportsAndOutput:

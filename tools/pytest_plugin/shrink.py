@@ -1,8 +1,8 @@
 """The option `--shrink`: the smallest world in which a test still fails, as a test of its own.
 
-A failing test is run again and again, each time with fewer random faults and hosts (`shardkv.tools.testkit.world.faults`).
-What pytest then reports is the failure in the smallest world. That world is written into a new file beside the test, with
-the marker `sim_world`.
+A failing test is run again and again, each time with fewer random faults and hosts
+(`shardkv.tools.testkit.world.faults`). What pytest then reports is the failure in the smallest world. That world is
+written into a new file beside the test, with the marker `sim_world`.
 """
 
 from __future__ import annotations

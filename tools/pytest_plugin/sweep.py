@@ -1,7 +1,8 @@
-"""The marker `sim_sweep`: a test in a world is run for every point and fault (`shardkv.tools.testkit.world.sweeps.sweep`).
+"""The marker `sim_sweep`: a test in a world is run for every point and fault
+(`shardkv.tools.testkit.world.sweeps.sweep`).
 
-Those runs are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is one.
-So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one run.
+Those runs are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is
+one. So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one run.
 """
 
 from __future__ import annotations
@@ -91,8 +92,8 @@ def _fault_kinds_as_written(marker: Any) -> list[Any]:
 
 
 def _expanded_fault_kinds(marker: Any) -> tuple[str, ...]:
-    """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the kinds
-    that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
+    """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the
+    kinds that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
     from shardkv.tools.testkit.world.sweeps.sweep_run import swept_kinds
 
     if not (named := _fault_kinds_as_written(marker)) or not all(isinstance(kind, str) for kind in named):

@@ -1,10 +1,11 @@
 """The fixtures that pytest-trio leaves out.
 
-For an async fixture, or a sync one that needs an async one, pytest gets only a placeholder. pytest-trio later runs those
-placeholders that it reaches from the test's arguments, so it never runs one that comes from `autouse` or `usefixtures`.
+For an async fixture, or a sync one that needs an async one, pytest gets only a placeholder. pytest-trio later runs
+those placeholders that it reaches from the test's arguments, so it never runs one that comes from `autouse` or
+`usefixtures`.
 
-**The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster. Any other
-gets only a remark: it may be meant for other tests, and running it could break a suite that passes.
+**The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster. Any
+other gets only a remark: it may be meant for other tests, and running it could break a suite that passes.
 """
 
 from __future__ import annotations
@@ -101,8 +102,8 @@ def _fixture_and_overridden_defs(item: Any, name: str) -> Iterator[Any]:
 
 
 def _would_start_second_cluster(item: Any, values: dict[str, Any], running: set[Any], added: set[Any]) -> bool:
-    """Return whether the test has a cluster of its own, while the `added` fixtures start another one. That is usual for a
-    test with a special layout in a file whose other tests share a fixture, and it must not begin to fail."""
+    """Return whether the test has a cluster of its own, while the `added` fixtures start another one. That is usual for
+    a test with a special layout in a file whose other tests share a fixture, and it must not begin to fail."""
     functions = {
         name: [one.func for one in _fixture_and_overridden_defs(item, name)]
         for name in values
@@ -155,8 +156,8 @@ def watch_failures(patch: pytest.MonkeyPatch, on_failure: Callable[[BaseExceptio
 def _set_up_fixtures_first(patch: pytest.MonkeyPatch, placeholders: Sequence[Any], test: Any) -> None:
     """Set up each of these fixtures, in this order, before the test and all other fixtures that it does not need.
 
-    That is pytest's order for `autouse`. pytest-trio would set them up concurrently, so a workload would race with a fixture
-    that injects a fault.
+    That is pytest's order for `autouse`. pytest-trio would set them up concurrently, so a workload would race with a
+    fixture that injects a fault.
     """
     later = _with_dependencies([test, *placeholders])
     for placeholder in placeholders:
@@ -166,7 +167,8 @@ def _set_up_fixtures_first(patch: pytest.MonkeyPatch, placeholders: Sequence[Any
 
 
 def _add_hidden_argument(patch: pytest.MonkeyPatch, user: Any, placeholder: Any) -> None:
-    """Make a test or fixture depend on `placeholder` as if that were its argument, but do not pass it to its function."""
+    """Make a test or fixture depend on `placeholder` as if that were its argument, but do not pass it to its
+    function."""
     function, arguments = user._func, user._pytest_kwargs
 
     def call(**values: Any) -> Any:

@@ -61,18 +61,18 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
 
 
 def _anyio_backend_in(values: dict[str, Any]) -> object:
-    """Return the name of anyio's backend among a test's parameters, or None. The parameter may be a pair of the name and
-    options."""
+    """Return the name of anyio's backend among a test's parameters, or None. The parameter may be a pair of the name
+    and options."""
     backend = values.get("anyio_backend")
     return backend[0] if isinstance(backend, tuple) and backend else backend
 
 
 def _skip_asyncio_duplicates(items: list[pytest.Function]) -> None:
-    """Skip the asyncio case that anyio generates for a simulated test, because it would only repeat the Trio case under a
-    wrong name.
+    """Skip the asyncio case that anyio generates for a simulated test, because it would only repeat the Trio case under
+    a wrong name.
 
-    A test that reads `anyio_backend` may pass it to a simulated host. Such a case runs, and counts as skipped only if it
-    passes without an asyncio host.
+    A test that reads `anyio_backend` may pass it to a simulated host. Such a case runs, and counts as skipped only if
+    it passes without an asyncio host.
     """
     cases: dict[object, list[tuple[pytest.Function, list[int]]]] = {"trio": [], "asyncio": []}
     for item in items:
@@ -142,8 +142,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 @contextmanager
 def _without_asyncio_mark(item: Any) -> Iterator[None]:
-    """Hide a test's `asyncio` mark from pytest-asyncio while the block runs. That plugin warns if the mark of a class or
-    module reaches a test that it does not run. The mark is not removed, because `-m` still needs it."""
+    """Hide a test's `asyncio` mark from pytest-asyncio while the block runs. That plugin warns if the mark of a class
+    or module reaches a test that it does not run. The mark is not removed, because `-m` still needs it."""
     closest = item.get_closest_marker
     item.get_closest_marker = lambda name, default=None: default if name == "asyncio" else closest(name, default)
     try:
@@ -199,8 +199,8 @@ def _is_async(func: object) -> bool:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[None, Any, None]:
-    """Attach the remarks about a simulated test to its report, for the summary. They are not warnings, because a warning
-    would fail suites that have passed so far."""
+    """Attach the remarks about a simulated test to its report, for the summary. They are not warnings, because a
+    warning would fail suites that have passed so far."""
     outcome = yield
     if call.when != "call" or outcome.excinfo is not None or not runs_in_world(item):
         return
@@ -214,7 +214,8 @@ def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[Non
         setattr(report, REMARKS_REPORT_ATTR, remarks)
 
 
-# --- what happened -------------------------------------------------------------------------------------------------------
+# --- what happened
+# -------------------------------------------------------------------------------------------------------
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -296,7 +297,8 @@ def _check_same_events(here: list[str], there: list[str]) -> None:
             )
 
 
-# --- asynchronous fixtures -----------------------------------------------------------------------------------------------
+# --- asynchronous fixtures
+# -----------------------------------------------------------------------------------------------
 
 
 class _DeferredFixture:
@@ -326,8 +328,8 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> An
 def _function_of(fixturedef: pytest.FixtureDef[Any], request: Any) -> tuple[Callable[..., Any], Sequence[str]]:
     """Return a fixture's function, and the names of its arguments.
 
-    anyio's plugin wraps async fixtures to run them in its own loop. On Trio that loop would keep the world from starting, so
-    the fixture is unwrapped.
+    anyio's plugin wraps async fixtures to run them in its own loop. On Trio that loop would keep the world from
+    starting, so the fixture is unwrapped.
     """
     current = fixturedef.func, fixturedef.argnames
     is_wrapped = getattr(fixturedef.func, "__module__", "") == "anyio.pytest_plugin"

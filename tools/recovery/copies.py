@@ -1,8 +1,8 @@
 """Old copies of shards: in the directory of a peer that has survived its group, or in a backup.
 
-**The rule**: a survivor's whole log is applied, not only what it knows to be committed. A follower learns of a commit after
-the client does, and stores that later still. So the end of its log has acknowledged writes. It may also have writes that
-were never acknowledged: their clients were told that the outcome is unknown.
+**The rule**: a survivor's whole log is applied, not only what it knows to be committed. A follower learns of a commit
+after the client does, and stores that later still. So the end of its log has acknowledged writes. It may also have
+writes that were never acknowledged: their clients were told that the outcome is unknown.
 """
 
 from __future__ import annotations
@@ -152,9 +152,9 @@ def newer_copy_warnings(
 ) -> Iterator[str]:
     """Yield a warning for each place that may have later writes of a lost group than the recovery takes.
 
-    These are the entries that a repair has cut from a log, and the directories that were not given, if they have a later
-    copy of a shard or cannot be read. They are looked for in the cluster's `folder`, and beside the given ones. `taken` is
-    `Plan.changes`.
+    These are the entries that a repair has cut from a log, and the directories that were not given, if they have a
+    later copy of a shard or cannot be read. They are looked for in the cluster's `folder`, and beside the given ones.
+    `taken` is `Plan.changes`.
     """
     for path in dict.fromkeys(given):
         yield from map(format_omitted_note, list_cut_entry_files(path))

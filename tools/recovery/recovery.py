@@ -228,7 +228,8 @@ class Recovery:
         return plan
 
     def _is_posted(self, routing: Routing, made: Sequence[Repair]) -> bool:
-        """Return whether the running change recovers the lost groups. Raises `Refused` if its groups only overlap them."""
+        """Return whether the running change recovers the lost groups. Raises `Refused` if its groups only overlap
+        them."""
         # `made` was read after `routing`, and may have a later change.
         num = None if routing.next is None else routing.next.num
         running = [repair for repair in self._recoveries_among(made) if repair.num == num]
@@ -244,7 +245,8 @@ class Recovery:
         return [repair for repair in made if repair.kind == RECOVERY_KIND and set(self._lost) & set(repair.lost)]
 
     async def _require_own_request(self, made: Sequence[Repair], *, done: bool) -> None:
-        """Raise `Refused` if another request recovers one of the groups or has done so, or if this one was cancelled."""
+        """Raise `Refused` if another request recovers one of the groups or has done so, or if this one was
+        cancelled."""
         lost = set(self._lost)
         records = [record for record in api.recoveries_in(await self._client.status()) if lost & set(record.asked.lost)]
         for record in records:
@@ -283,7 +285,8 @@ class Recovery:
         names."""
         if len(text) >= MAX_DESCRIPTION_CHARS:  # its last part may be cut off
             text = text.rpartition(";")[0]
-        # `shards_from_live_groups` lists the shards that the repair took from a living member. Only a survivor has a `gid`.
+        # `shards_from_live_groups` lists the shards that the repair took from a living member. Only a survivor has a
+        # `gid`.
         if any(self._best_source(n).gid for n in shards_from_live_groups(text) if n not in self._held):
             return False  # the survivor's copy may be later than the member's was
         return all(
@@ -302,7 +305,8 @@ class Recovery:
             arrived = any((gid, copy.arrived) == (target, following.num) for gid, copy in copies)
             # The old owner may be lost too, or the shard had none.
             left = members[had].shards.get(shard) if had in members else None
-            # The old owner still has the copy that it froze for this move. It gets the shard back unless the move arrived.
+            # The old owner still has the copy that it froze for this move. It gets the shard back unless the move
+            # arrived.
             if left is not None and (left.state, left.num) == (State.FROZEN, following.num):
                 arrived |= any(copy.changes > left.changes for _, copy in copies)  # only the target can have changed it
                 if not arrived:
@@ -476,7 +480,8 @@ class Recovery:
     def _extend_deadline(self, size: int) -> None:
         self._until = trio.current_time() + self._deadline_s
 
-    # --- as `RunningChangeRecord` -------------------------------------------------------------------------------------------
+    # --- as `RunningChangeRecord`
+    # -------------------------------------------------------------------------------------------
 
     async def check(self, group: ShardGroup) -> None:
         """Raise `ChangeOver` if the recovery's change has finished or was cancelled, and `Unavailable` if copying to

@@ -30,8 +30,8 @@ def start_duplicate_group(cluster: SimCluster, gid: int, name: str = "twin", pee
 
 
 def addresses_by_name(duplicate: SimGroup) -> dict[str, str]:
-    """Return the addresses of the duplicate group `duplicate` by their regular peer names, as its peers would report them to
-    the controllers."""
+    """Return the addresses of the duplicate group `duplicate` by their regular peer names, as its peers would report
+    them to the controllers."""
     return dict(zip(server_names(duplicate._gid, len(duplicate.names)), duplicate._addresses, strict=True))
 
 

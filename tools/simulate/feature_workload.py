@@ -1,5 +1,5 @@
-"""Clients that use what gets and puts do not test: counters, transactions, keys that expire, watches and locks. All their
-keys are in one shard."""
+"""Clients that use what gets and puts do not test: counters, transactions, keys that expire, watches and locks. All
+their keys are in one shard."""
 
 from __future__ import annotations
 

@@ -3,8 +3,8 @@
 It does not rely on what the state machines themselves remember about sessions and owners, so it notices if that is
 wrong.
 
-`state_inconsistencies` counts all rows of a peer. The state hash is not enough for that: it is updated with each write, so
-it does not show that a row has been lost or has never arrived.
+`state_inconsistencies` counts all rows of a peer. The state hash is not enough for that: it is updated with each write,
+so it does not show that a row has been lost or has never arrived.
 """
 
 from __future__ import annotations

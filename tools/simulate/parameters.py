@@ -125,7 +125,8 @@ class SimParameters:
 
     @property
     def has_write_floods(self) -> bool:
-        """Whether a client makes thousands of changes that nobody watches. Small pages would make its keys slow to move."""
+        """Whether a client makes thousands of changes that nobody watches. Small pages would make its keys slow to
+        move."""
         return self.recipes and self.page_bytes >= 1 << 20 and not self.tcp
 
     @property

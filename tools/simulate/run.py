@@ -52,10 +52,11 @@ FAULT_PHASE_MIN_S = 15.0
 FAULT_PHASE_MAX_S = 300.0
 FAULT_PHASE_MIN_OPERATIONS = 200
 RECOVERY_LIMIT_S = 40.0
-"""The basic time limit in virtual seconds for each step after the faults. See also `RECOVERY_LIMIT_EXTRA_COMMIT_TIMES`."""
+"""The basic time limit in virtual seconds for each step after the faults. See also
+`RECOVERY_LIMIT_EXTRA_COMMIT_TIMES`."""
 RECOVERY_LIMIT_EXTRA_COMMIT_TIMES = 200
-"""How many commit times are added to `RECOVERY_LIMIT_S`. Shards move in small pages, and on slow disks each page takes 0.4
-s."""
+"""How many commit times are added to `RECOVERY_LIMIT_S`. Shards move in small pages, and on slow disks each page takes
+0.4 s."""
 RUN_MAX_VIRTUAL_S = 600.0
 """The limit in virtual seconds for all phases together; `FINAL_PHASES` get as much again. No limit counts the time
 granted by `shardkv.tools.simulate.catch_up_deadlines`."""
@@ -91,8 +92,8 @@ def run_seed(
     seed: int, *, invariants: bool = True, story: Callable[[SeedRun], None] | None = None, until: str | None = None
 ) -> SeedOutcome:
     """Run a seed. With `invariants=False` only the history of the clients is checked. `story` is called with the run
-    before it begins. With `until`, the run ends after that phase (see `phases_until`). Up to there it is the same as the
-    whole run, and its logs and history are still checked."""
+    before it begins. With `until`, the run ends after that phase (see `phases_until`). Up to there it is the same as
+    the whole run, and its logs and history are still checked."""
     phases = (PHASES, FINAL_PHASES) if until is None else (phases_until(until), ())
     outcome = SeedOutcome(seed)
     began = process_time()
@@ -484,8 +485,8 @@ class SeedRun:
             nursery.cancel_scope.cancel()
 
     async def _cancel_stuck_changes(self) -> None:
-        """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the controllers'
-        leader may still be short of space."""
+        """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the
+        controllers' leader may still be short of space."""
         controller = self.cluster._controller().controller
         steps = [CancelMode.YES, CancelMode.ACCEPT_LOSS]
         while steps:

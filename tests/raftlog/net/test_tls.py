@@ -45,8 +45,8 @@ def server(own: Certificate | None, *, encrypt: bool | None = False, troubles: l
 
 
 class Between:
-    """Somebody between a client and the server at `address`, who keeps what passes. With a certificate of its own it ends
-    the client's encryption and begins another one."""
+    """Somebody between a client and the server at `address`, who keeps what passes. With a certificate of its own it
+    ends the client's encryption and begins another one."""
 
     def __init__(self, address: tuple[str, int], own: Certificate | None = None) -> None:
         self.address = address

@@ -1,4 +1,5 @@
-"""One view of both networks, for the tests of their common contract. Nothing is faked: real loopback, real simulation."""
+"""One view of both networks, for the tests of their common contract. Nothing is faked: real loopback, real
+simulation."""
 
 from __future__ import annotations
 
@@ -295,6 +296,7 @@ def play(kind: str, body: Callable[[World], Awaitable[None]]) -> None:
 
 
 def refusal_by(incarnations: dict[int, int], sender: Sender, request: bool) -> str:
-    """Judge a sender as a peer does whose committed members have these incarnations, and which has removed all others."""
+    """Judge a sender as a peer does whose committed members have these incarnations, and which has removed all
+    others."""
     members = Membership(tuple(Member(*one) for one in sorted(incarnations.items())), next_id=99)
     return reason_to_ignore_sender(members, members, sender, request=request)

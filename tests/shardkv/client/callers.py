@@ -1,4 +1,5 @@
-"""A client on Trio, on asyncio or in threads, behind the same blocking calls; and a cluster whose faults a test chooses."""
+"""A client on Trio, on asyncio or in threads, behind the same blocking calls; and a cluster whose faults a test
+chooses."""
 
 import asyncio
 import threading
@@ -18,8 +19,8 @@ from tests.shardkv.served import LIMIT_S, Cluster
 
 
 class Faulty(Cluster):
-    """Its group has a second peer, and there is a second group. All have the same keys. `faults` are what happens to the
-    next requests. `asked` has the name of the server and the arguments of each request."""
+    """Its group has a second peer, and there is a second group. All have the same keys. `faults` are what happens to
+    the next requests. `asked` has the name of the server and the arguments of each request."""
 
     async def _run(self, started):
         self.faults, self.asked, self.connections, self.others = deque(), [], set(), {}

@@ -1,4 +1,5 @@
-"""One client from Trio, asyncio and threads: the same results and errors, and what cancelling, closing and forking do."""
+"""One client from Trio, asyncio and threads: the same results and errors, and what cancelling, closing and forking
+do."""
 
 from __future__ import annotations
 

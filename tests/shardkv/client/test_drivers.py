@@ -1,4 +1,5 @@
-"""The first attempt of a call is made where the caller is. Whatever happens to it, the outcome is the same everywhere."""
+"""The first attempt of a call is made where the caller is. Whatever happens to it, the outcome is the same
+everywhere."""
 
 import asyncio
 import select
@@ -188,7 +189,8 @@ def test_at_the_deadline_a_write_is_unknown_and_a_read_has_failed(cluster, conne
         unsent, numbers = [], count()
 
         def sent(write):
-            """Return the outcomes of the first write that leaves before its deadline. On a busy machine, one may not."""
+            """Return the outcomes of the first write that leaves before its deadline. On a busy machine, one may
+            not."""
             for _ in range(100):
                 outcomes = write(value := b"value %d." % next(numbers))
                 if shardkv.Unavailable not in map(type, outcomes):

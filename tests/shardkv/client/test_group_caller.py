@@ -1,4 +1,5 @@
-"""Calls on a network that loses frames without a word: how long they take, what they cost, and that none is made twice."""
+"""Calls on a network that loses frames without a word: how long they take, what they cost, and that none is made
+twice."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """A signal handler may run at any point of a blocking call, make calls itself, and raise. A seed chooses the points.
 
-Python runs handlers when a function begins, and when a function in C has returned. A profiler is called at the same points.
+Python runs handlers when a function begins, and when a function in C has returned. A profiler is called at the same
+points.
 """
 
 import sys

@@ -33,7 +33,8 @@ def values_of(count: int, value: bytes = b"v") -> dict[bytes, bytes]:
 
 
 class Server:
-    """One shard at the first level, without Raft. `instead` may give another reply; "lost" loses it after the effect."""
+    """One shard at the first level, without Raft. `instead` may give another reply; "lost" loses it after the
+    effect."""
 
     def __init__(self, world: SimWorld) -> None:
         self.machine = KvMachine()

@@ -40,8 +40,8 @@ def cluster() -> Iterator[Cluster]:
 
 
 def interrupted(call: Callable[[], object], at: int, handler: Callable[[], object] | None = None) -> bool:
-    """Make the call, and run the handler, by default that of Ctrl-C, at one of the places where Python runs signal handlers:
-    where a function begins, or where one in C has returned. False if the call has no place of this number."""
+    """Make the call, and run the handler, by default that of Ctrl-C, at one of the places where Python runs signal
+    handlers: where a function begins, or where one in C has returned. False if the call has no place of this number."""
     places, ran = itertools.count(), []
 
     def profile(frame: Any, event: str, arg: object) -> None:

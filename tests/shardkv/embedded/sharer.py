@@ -1,5 +1,5 @@
-"""The processes of `test_faults`. A sharer logs each call before it begins and after it ends, so a kill leaves an unknown
-outcome."""
+"""The processes of `test_faults`. A sharer logs each call before it begins and after it ends, so a kill leaves an
+unknown outcome."""
 
 import itertools
 import json

@@ -259,8 +259,8 @@ def test_close_waits_for_the_commit_of_another_thread(kv: shardkv.SyncClient, tm
 
 
 def interrupted(call: Callable[[], object], at: int, handler: Callable[[], object]) -> bool:
-    """Make the call, and run the handler at one of the places where Python runs signal handlers: where a function begins,
-    or where one in C has returned. False if the call has no place of this number."""
+    """Make the call, and run the handler at one of the places where Python runs signal handlers: where a function
+    begins, or where one in C has returned. False if the call has no place of this number."""
     places = itertools.count()
     ran = []
 

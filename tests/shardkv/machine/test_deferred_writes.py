@@ -33,7 +33,8 @@ def entry(index: int, operation: Operation) -> Entry:
 
 @pytest.mark.parametrize("looked", [False, True])
 def test_nothing_from_before_a_snapshot_is_written_over_it(looked: bool) -> None:
-    """A peer has applied a put when a snapshot comes, in which the shard has moved away. It must not serve the shard."""
+    """A peer has applied a put when a snapshot comes, in which the shard has moved away. It must not serve the
+    shard."""
     log = [
         entry(1, plain(encode_command(Install(0, 1, summary_without_source(1))))),
         entry(2, Operation(7, 1, 1, 0, encode_command(Put(b"k", b"v", None)))),

@@ -1,5 +1,6 @@
-"""Two groups of two peers each against a dict: shards move back and forth while clients write, everything may be repeated
-or come late, and the peers clean up at times of their own. Nothing is lost, nothing applied twice, one owner at a time."""
+"""Two groups of two peers each against a dict: shards move back and forth while clients write, everything may be
+repeated or come late, and the peers clean up at times of their own. Nothing is lost, nothing applied twice, one owner
+at a time."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -219,7 +220,8 @@ class Moves(RuleBasedStateMachine):
 
     @rule(shard=st.integers(0, SHARDS - 1))
     def cancelled(self, shard: int) -> None:
-        """The running change is given up, wherever it is: the source has the shard again unless the target serves it."""
+        """The running change is given up, wherever it is: the source has the shard again unless the target serves
+        it."""
         move = self.moves.get(shard)
         if move is None:
             return

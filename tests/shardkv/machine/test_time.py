@@ -90,7 +90,8 @@ def test_a_wrong_clock_that_the_group_has_followed_is_no_downtime() -> None:
 @pytest.mark.medium
 @pytest.mark.parametrize(("peers", "step_s", "left_s"), [((0,), 50, 69), ((0, 1), 50, 19), ((0, 1), -HOUR_S, 85)])
 def test_clocks_that_are_set_while_a_group_is_down(peers: tuple[int, ...], step_s: float, left_s: float) -> None:
-    """Of two downtimes the smaller counts, and none is below 0. The idle time before still counts, but for 10 s at most."""
+    """Of two downtimes the smaller counts, and none is below 0. The idle time before still counts, but for 10 s at
+    most."""
 
     async def body(world: SimWorld) -> None:
         cluster = await one_group(world)

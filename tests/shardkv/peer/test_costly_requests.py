@@ -1,4 +1,5 @@
-"""Short requests that once cost a peer seconds, hundreds of megabytes, or its leadership. The tests count work, not time."""
+"""Short requests that once cost a peer seconds, hundreds of megabytes, or its leadership. The tests count work, not
+time."""
 
 from __future__ import annotations
 
@@ -134,7 +135,8 @@ def test_a_full_disk_refuses_a_write_in_either_branch_of_a_transaction() -> None
     assert not KvMachine().grows(encode_command(Transact((Check(b"k"),), delete, delete)))
 
 
-# --- applying ----------------------------------------------------------------------------------------------------------
+# --- applying
+# ----------------------------------------------------------------------------------------------------------
 
 
 async def leading(world: SimWorld, limits: NodeLimits) -> SimPeer:
@@ -264,7 +266,8 @@ def test_large_values_are_not_kept_while_their_gets_wait_for_a_majority() -> Non
     simulate(body)
 
 
-# --- watches -----------------------------------------------------------------------------------------------------------
+# --- watches
+# -----------------------------------------------------------------------------------------------------------
 
 
 def test_one_token_cannot_take_all_places_for_watches() -> None:

@@ -1,5 +1,5 @@
-"""A commit that does not return ends the peer, whatever it was to write; a pause of the process does not. What deletes have
-freed goes back to a disk that is short of space."""
+"""A commit that does not return ends the peer, whatever it was to write; a pause of the process does not. What deletes
+have freed goes back to a disk that is short of space."""
 
 from __future__ import annotations
 

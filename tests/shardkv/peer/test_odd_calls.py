@@ -1,5 +1,5 @@
-"""No request ends a peer, or meets a bug: each method and command, with missing, extra and wrongly typed arguments, in each
-role, at each kind of real server."""
+"""No request ends a peer, or meets a bug: each method and command, with missing, extra and wrongly typed arguments, in
+each role, at each kind of real server."""
 
 from __future__ import annotations
 

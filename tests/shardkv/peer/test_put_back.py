@@ -58,7 +58,8 @@ def contents(folder: Path) -> dict[Path, bytes]:
 
 @pytest.fixture
 def peer(tmp_path) -> Path:
-    """A directory with only a marked copy. The kernel's coarse clock has ticked since, as when a real peer has exited."""
+    """A directory with only a marked copy. The kernel's coarse clock has ticked since, as when a real peer has
+    exited."""
     make_disk(tmp_path / "peer" / COPY, b"saved")
     write_marker(tmp_path / "peer" / COPY)
     marked_ns, probe = (tmp_path / "peer/put-back").stat().st_ctime_ns, tmp_path / "probe"

@@ -1,7 +1,7 @@
 """A peer's files are deleted or replaced at each step of a start, a reopening and a rescue, and no write is lost.
 
-A step is a place in the source from which the peer makes a file call while LMDB has its log open. Each round strikes at the
-first step that no earlier round has tried.
+A step is a place in the source from which the peer makes a file call while LMDB has its log open. Each round strikes at
+the first step that no earlier round has tried.
 """
 
 import io

@@ -1,4 +1,5 @@
-"""A peer whose state is damaged, or to be shrunk, starts over in the same process; not for ever, and not after a fork."""
+"""A peer whose state is damaged, or to be shrunk, starts over in the same process; not for ever, and not after a
+fork."""
 
 from __future__ import annotations
 

@@ -61,8 +61,8 @@ class Died(Exception):
 async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A part of an entry may be applied by then: a flush would store it under a position that does not cover it, and after
-    the next start the entry were applied a second time."""
+    """A part of an entry may be applied by then: a flush would store it under a position that does not cover it, and
+    after the next start the entry were applied a second time."""
     spec = single_peer_settings(tmp_path)
     create_peer_directory(spec, KvMachine())
     apply = Sessions.apply
@@ -246,7 +246,8 @@ def test_the_nodes_of_a_world_take_their_turns_with_a_delivery_or_after_it(at_on
 
 
 def test_a_leader_answers_what_is_committed_before_it_saves_what_is_new() -> None:
-    """An acknowledgement and a new operation come in one turn: whoever waits for the old one does not wait for a disk."""
+    """An acknowledgement and a new operation come in one turn: whoever waits for the old one does not wait for a
+    disk."""
 
     async def body(world: SimWorld) -> None:
         world._disk_conditions = DiskConditions(at_once=True)

@@ -1,4 +1,5 @@
-"""Views of a peer's disk over the network: bounded pages of what another process says, and nothing of it stays behind."""
+"""Views of a peer's disk over the network: bounded pages of what another process says, and nothing of it stays
+behind."""
 
 from __future__ import annotations
 

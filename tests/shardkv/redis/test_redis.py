@@ -62,7 +62,8 @@ def shared() -> Iterator[Cluster]:
     cluster.end()
 
 
-# --- commands ----------------------------------------------------------------------------------------------------------
+# --- commands
+# ----------------------------------------------------------------------------------------------------------
 
 NO_INTEGER = "value is not an integer or out of range"
 COMMANDS: list[tuple[str, Any]] = [
@@ -269,7 +270,8 @@ def test_a_delete_that_is_partly_done_does_not_say_that_nothing_was() -> None:
     assert str(reply).startswith("MAYBE ")
 
 
-# --- transactions and locks ----------------------------------------------------------------------------------------------
+# --- transactions and locks
+# ----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("peer", [LEADER, OTHER])
@@ -335,7 +337,8 @@ def test_the_lock_of_redis_py(shared: Cluster, peer: int) -> None:
             lock.release()
 
 
-# --- SCAN ------------------------------------------------------------------------------------------------------------------
+# --- SCAN
+# ------------------------------------------------------------------------------------------------------------------
 
 
 def test_a_scan_goes_on_over_any_connection(shared: Cluster) -> None:
@@ -405,7 +408,8 @@ def test_no_pattern_takes_for_ever() -> None:
         compile_glob(b"?" * (MAX_PATTERN_BYTES + 1))
 
 
-# --- errors and limits -----------------------------------------------------------------------------------------------------
+# --- errors and limits
+# -----------------------------------------------------------------------------------------------------
 
 
 def test_an_unknown_outcome_is_an_error_and_the_connection_stays() -> None:

@@ -13,7 +13,8 @@ from shardkv.wire.codes import Code, error
 
 
 def test_a_new_session_where_others_were_evicted_begins_as_of_now(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server whose sessions are full answers the first operation of a new one with EXPIRED and the tick to go on from."""
+    """A server whose sessions are full answers the first operation of a new one with EXPIRED and the tick to go on
+    from."""
     load = WireLoad(Workload("put", clients=1), Routes(lambda key: 0, [1], {1: ["127.0.0.1:1"]}), Random(1))
     sent: list[list[Any]] = []
     monkeypatch.setattr(load, "_send", lambda session: sent.append([*session.request[2][:4]]))

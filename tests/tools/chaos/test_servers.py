@@ -227,8 +227,9 @@ def test_etcd_passes_and_is_caught_when_clients_read_without_consensus(tmp_path:
         "etcd_system:Etcd", tmp_path / "a", "--cycles", "1", "--faults", "kill-leader,partition-isolate"
     )
     assert code == 0 and found["verdict"] == PASSED, found["findings"]
-    # Old values need a follower that is cut off while the others write, and etcd chooses its leader at random. This seed
-    # begins by cutting off each member in turn, for more than a second. A busy machine writes too little in one such round.
+    # Old values need a follower that is cut off while the others write, and etcd chooses its leader at random. This
+    # seed begins by cutting off each member in turn, for more than a second. A busy machine writes too little in one
+    # such round.
     words = ["--cycles", "12", "--faults", "partition-minority", "--seed", "2134"]
     code, found = example("etcd_system:StaleReads", tmp_path / "b", *words)
     assert code == 1 and "illegal" in str(found["findings"])

@@ -28,7 +28,8 @@ SCRIPT = str(Path(sys.executable).with_name("shardkv"))
 
 
 def interrupted_at(module: str, folder: Path, *words: str, **options: object) -> tuple[int, str]:
-    """Run Python with these words, and press Ctrl-C when it imports `module`. Return its exit code and standard error."""
+    """Run Python with these words, and press Ctrl-C when it imports `module`. Return its exit code and standard
+    error."""
     (folder / "sitecustomize.py").write_text(SITECUSTOMIZE.format(module=module))
     env = os.environ | {"PYTHONPATH": str(folder)}
     done = subprocess.run(

@@ -1,4 +1,5 @@
-"""Ctrl-C after a step of a command, and then the same command again. A step is a sync, a reply, or a peer's start or end."""
+"""Ctrl-C after a step of a command, and then the same command again. A step is a sync, a reply, or a peer's start or
+end."""
 
 import json
 import os
@@ -79,8 +80,8 @@ def is_a_copy(folder="new"):
 
 
 class Case(NamedTuple):
-    """After the lines in `before`, which may fail, `effect` does not hold. If the first run has done it all, the rerun may be
-    refused with the words in `done`. Where a try is costly, only every `stride`th step is tried."""
+    """After the lines in `before`, which may fail, `effect` does not hold. If the first run has done it all, the rerun
+    may be refused with the words in `done`. Where a try is costly, only every `stride`th step is tried."""
 
     arguments: str
     effect: Callable[[], object]

@@ -1,4 +1,5 @@
-"""No output shows a secret, a refusal is never told as silence, and a copy of a cluster names the tokens that it revives."""
+"""No output shows a secret, a refusal is never told as silence, and a copy of a cluster names the tokens that it
+revives."""
 
 import io
 import json

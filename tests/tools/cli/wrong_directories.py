@@ -1,6 +1,7 @@
 """Give a wrong directory to every command that needs an existing one. New commands are found in the command tree.
 
-`python -m tests.tools.cli.wrong_directories FOLDER KIND` prints what is wrong: root needs a new process to lose its rights.
+`python -m tests.tools.cli.wrong_directories FOLDER KIND` prints what is wrong: root needs a new process to lose its
+rights.
 """
 
 import os

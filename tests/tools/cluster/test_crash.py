@@ -137,8 +137,8 @@ async def test_every_process_killed_at_random_moments(tmp_path: Path, crash_mome
 async def live_and_die(
     cluster: LocalCluster, layout: Layout, rng: Random, acknowledged: dict[str, tuple[bytes, int]], moment: int
 ) -> None:
-    """Start everything, put as fast as it goes, and kill all processes after a random time, wherever that strikes. Of four
-    moments the first strikes the first `up` of a new cluster, two its puts, and the last a later `up`, mostly."""
+    """Start everything, put as fast as it goes, and kill all processes after a random time, wherever that strikes. Of
+    four moments the first strikes the first `up` of a new cluster, two its puts, and the last a later `up`, mostly."""
     putting = trio.Event()
 
     async def put_on() -> None:

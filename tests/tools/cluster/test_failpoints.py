@@ -251,7 +251,8 @@ async def test_a_controller_killed_at_every_place_of_an_upgrade(
 
 @pytest.mark.system  # ten seconds
 async def test_a_controller_killed_while_it_gives_a_change_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last group is to leave. The controller dies between its look and the first freeze, and a key is put meanwhile."""
+    """The last group is to leave. The controller dies between its look and the first freeze, and a key is put
+    meanwhile."""
     name = "server-0-0"
     async with bench(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1), monkeypatch) as it:
         await it.kv.put("to know the way", b"")
@@ -361,7 +362,8 @@ async def snapshots(it: Bench) -> None:
 
 
 async def repairing(it: Bench) -> None:
-    """A peer with a damaged entry, and then with a damaged line of its journal, is killed at each step of the repair."""
+    """A peer with a damaged entry, and then with a damaged line of its journal, is killed at each step of the
+    repair."""
     name = await it.role(1, "follower")
     await it.cluster.kill(name)
     for table, step in (("entries", "start.repair"), ("journal", "rewrite")):

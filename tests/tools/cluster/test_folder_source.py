@@ -130,7 +130,8 @@ def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: 
 @pytest.mark.slow
 @pytest.mark.parametrize("copied_first", [False, True])
 async def test_a_first_join_from_elsewhere_is_not_taken_for_the_copy(tmp_path, monkeypatch, copied_first):
-    """Only commands that read cluster.toml know of the copy. Any other join creates empty shards where it finds none."""
+    """Only commands that read cluster.toml know of the copy. Any other join creates empty shards where it finds
+    none."""
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put_many({f"key-{number}": b"1" for number in range(50)})
         await kv.put("key-0", b"1", ttl=3600)  # keys that expire excuse no empty shard

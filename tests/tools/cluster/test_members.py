@@ -254,7 +254,8 @@ async def test_a_peer_that_starts_while_replace_waits_keeps_its_directory(
     assert not list(cluster.folder.glob("*.replaced"))
 
 
-# --- under load and kills ----------------------------------------------------------------------------------------------
+# --- under load and kills
+# ----------------------------------------------------------------------------------------------
 
 
 async def use_keys(name: str, controllers: list[str], history: History, done: trio.Event) -> None:
@@ -309,7 +310,8 @@ def test_controllers_go_from_3_to_5_to_7_to_3_under_load_and_kills(cluster: Loca
     history, moves, kills, done = History(), [], [], trio.Event()
 
     async def change(do: Callable, name: str) -> None:
-        """A kill may end the learner, or leave too few voters. Then the operator waits, and does as the command says."""
+        """A kill may end the learner, or leave too few voters. Then the operator waits, and does as the command
+        says."""
         while True:
             try:
                 return await do(cluster, name)

@@ -183,7 +183,8 @@ def add_a_group(site: Site, at: list[str]) -> None:
 
 
 def replace_a_disk(site: Site) -> None:
-    """Twice, each time with the file of the first day. That knows nobody who is left, so a `cluster.toml` lies beside it."""
+    """Twice, each time with the file of the first day. That knows nobody who is left, so a `cluster.toml` lies beside
+    it."""
     name, machine = "server-1-2", site.root / "server-1-2"
     desk = site.desk()
     shardkv("group add 2", desk)  # this brings the file up to date

@@ -1,7 +1,8 @@
 """Sixteen attacks, each by the operator, by a program that may write, and by a stranger.
 
 All share one cluster, and attack the leader of its group of three. That peer has low limits, so that small bursts reach
-them. A peer logs at most `MAX_PROBLEMS_PER_WINDOW` different reasons in ten seconds, and these tests cause nearly so many.
+them. A peer logs at most `MAX_PROBLEMS_PER_WINDOW` different reasons in ten seconds, and these tests cause nearly so
+many.
 """
 
 from __future__ import annotations

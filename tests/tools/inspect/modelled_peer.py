@@ -1,4 +1,5 @@
-"""A group's past of random puts, deletes, retries and moves of shards, what it has to come to, and peers that hold it."""
+"""A group's past of random puts, deletes, retries and moves of shards, what it has to come to, and peers that hold
+it."""
 
 from __future__ import annotations
 

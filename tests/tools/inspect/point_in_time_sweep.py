@@ -2,8 +2,8 @@
 
     python -m tests.tools.inspect.point_in_time_sweep FIRST COUNT
 
-Each seed has compactions, crashes and expiry. Most have live and frozen moves, some with different clocks in each group, and
-some a budget that is too small. The model knows only when each call began and ended, and nothing about logs.
+Each seed has compactions, crashes and expiry. Most have live and frozen moves, some with different clocks in each
+group, and some a budget that is too small. The model knows only when each call began and ended, and nothing about logs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The pytest plugin in projects that have the same names, an old pytest, or another Trio. Their tests run as without it."""
+"""The pytest plugin in projects that have the same names, an old pytest, or another Trio. Their tests run as without
+it."""
 
 from __future__ import annotations
 
@@ -81,7 +82,8 @@ def result(said: str) -> str:
     return found[1] if found else said
 
 
-# --- options -----------------------------------------------------------------------------------------------------------
+# --- options
+# -----------------------------------------------------------------------------------------------------------
 
 THEIR_OPTIONS = f"""
 def pytest_addoption(parser):
@@ -164,7 +166,8 @@ def test_a_conftest_may_load_the_plugin(project: Project) -> None:
     assert result(project.pytest("--sim-seeds=2 --shrink=x", plugins="")) == "2 passed"
 
 
-# --- fixtures and markers ----------------------------------------------------------------------------------------------
+# --- fixtures and markers
+# ----------------------------------------------------------------------------------------------
 
 THEIR_FIXTURES = """
 import pytest
@@ -254,7 +257,8 @@ def test_a_parameter_may_be_called_world(project: Project) -> None:
     assert result(project.pytest("")) == "2 passed"
 
 
-# --- the tests that do not use it --------------------------------------------------------------------------------------
+# --- the tests that do not use it
+# --------------------------------------------------------------------------------------
 
 AFTERWARDS = """
 import random, socket, sys, time, pytest

@@ -1,5 +1,5 @@
-"""The pytest plugin and `shardkv.testing` as users get them: from a wheel, outside the checkout. Every program and every
-command of their page is run, and so are the tests of the example project."""
+"""The pytest plugin and `shardkv.testing` as users get them: from a wheel, outside the checkout. Every program and
+every command of their page is run, and so are the tests of the example project."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ PAGE = "".join(
 EXAMPLES = CHECKOUT / "docs/examples"
 
 
-# --- as it is installed ------------------------------------------------------------------------------------------------
+# --- as it is installed
+# ------------------------------------------------------------------------------------------------
 
 
 def nobody_runs(folder: Path) -> int:
@@ -74,8 +75,8 @@ STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*
 @pytest.mark.process
 @pytest.mark.system  # four runs of pytest
 def test_the_page_is_true(installed: Install, tmp_path: Path) -> None:
-    """A reader's files and commands, in the order of the page. A command with the comment `fails` fails, and says how to
-    repeat the failure."""
+    """A reader's files and commands, in the order of the page. A command with the comment `fails` fails, and says how
+    to repeat the failure."""
     ran = []
     for file, program, kind, block in STEP.findall(PAGE):
         if file:
@@ -214,7 +215,8 @@ def test_simulated_tests_run_on_an_executor(installed: Install, tmp_path: Path) 
     assert there and here and there[1] != here[1]
 
 
-# --- its parts ---------------------------------------------------------------------------------------------------------
+# --- its parts
+# ---------------------------------------------------------------------------------------------------------
 
 
 def test_ranges_of_seeds() -> None:

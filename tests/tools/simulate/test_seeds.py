@@ -1,4 +1,5 @@
-"""The swarm itself: what seeds draw, what a run checks, that a seed plays the same anywhere, and what its picture shows."""
+"""The swarm itself: what seeds draw, what a run checks, that a seed plays the same anywhere, and what its picture
+shows."""
 
 from __future__ import annotations
 

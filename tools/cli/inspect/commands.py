@@ -60,7 +60,8 @@ INSPECT_COMMAND_SECTIONS = {
         "repair": ("file_commands:repair", "Copy what is readable in a damaged directory."),
     },
 }
-"""The subcommands of `shardkv inspect`, grouped as `--help` lists them. `cli.common.CommandSections` describes the format."""
+"""The subcommands of `shardkv inspect`, grouped as `--help` lists them. `cli.common.CommandSections` describes the
+format."""
 
 
 class _InspectGroup(LazyGroup):
@@ -108,13 +109,13 @@ class _InspectGroup(LazyGroup):
 def inspect() -> None:
     """Find out what happened, from the peers' disks. The peers may be stopped or running. Their files are not changed.
 
-    Begin with `shardkv inspect DIR`, for the directory of a cluster, a peer or a folder: it gives a verdict, with causes and
-    next steps. It takes --json and --html FILE. Write ./NAME for a directory that is named like a command. Then `log`,
-    `history` and `timeline` tell the story, and `lost` lists the writes that it has cost. The other commands are for
-    looking things up.
+    Begin with `shardkv inspect DIR`, for the directory of a cluster, a peer or a folder: it gives a verdict, with
+    causes and next steps. It takes --json and --html FILE. Write ./NAME for a directory that is named like a command.
+    Then `log`, `history` and `timeline` tell the story, and `lost` lists the writes that it has cost. The other
+    commands are for looking things up.
 
-    Without access to the files, give the address (HOST:PORT) of a running peer instead of DIR, or --connect for all peers
-    of a running cluster, in the commands that have this option.
+    Without access to the files, give the address (HOST:PORT) of a running peer instead of DIR, or --connect for all
+    peers of a running cluster, in the commands that have this option.
 
     \b
     Examples: shardkv inspect shardkv-data
@@ -191,8 +192,8 @@ def dirs_and_connect_arguments(command: Callable[..., None]) -> Callable[..., No
 
 
 def peer_arguments(command: Callable[..., None]) -> Callable[..., None]:
-    """Add DIR... and --connect to `command` like `dirs_and_connect_arguments`, but expand a cluster's directory into the
-    directories of its peers. Skipped directories are named on standard error."""
+    """Add DIR... and --connect to `command` like `dirs_and_connect_arguments`, but expand a cluster's directory into
+    the directories of its peers. Skipped directories are named on standard error."""
 
     @dirs_and_connect_arguments
     @wraps(command)

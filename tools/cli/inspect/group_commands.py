@@ -71,11 +71,11 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
     is fatal (exit code 1) if no crash can explain it: two committed entries at one index, two entries of one term, a
     committed entry that a later leader lacked or that no majority has, or a peer that went back in time.
 
-    --merge: an entry that a majority has need not be committed. Its state is "committed" if a peer has stored that it is.
-    `committed` (yes, no, unknown) is what all these peers prove together.
+    --merge: an entry that a majority has need not be committed. Its state is "committed" if a peer has stored that it
+    is. `committed` (yes, no, unknown) is what all these peers prove together.
 
-    For two backup files, it lists each key whose value or expiry differs. The exit code is 1 if there is one, and otherwise
-    3 if a file is corrupt or lacks shards.
+    For two backup files, it lists each key whose value or expiry differs. The exit code is 1 if there is one, and
+    otherwise 3 if a file is corrupt or lacks shards.
 
     \b
     Example: shardkv inspect diff --group 1 shardkv-data
@@ -225,7 +225,8 @@ def _read_traces_or_exit(
     if not traces:
         sys.exit(worst)
     for trace in traces:
-        # A folder of `shardkv.open` has no cluster id. Without this line, its empty answer would read as "nothing happened".
+        # A folder of `shardkv.open` has no cluster id. Without this line, its empty answer would read as "nothing
+        # happened".
         if not any(cluster := bytes.fromhex(trace.head.cluster)):
             warn(no_log_message(str(trace.place), cluster))
     groups = group_histories(traces)
@@ -339,12 +340,13 @@ def timeline(
 ) -> None:
     """Show elections, configurations, starts, stops and crashes of all peers, in the order of their wall clocks.
 
-    A crash writes nothing. It is shown at the peer's last sign of life on any disk, with the times at which it was missed
-    and started again. --since and --until keep each crash that may lie in their range. An error that ended a peer comes
-    from its own log. If a clock went back, or two clocks differ, the order may be wrong: this is shown too, and the exit
-    code is 1.
+    A crash writes nothing. It is shown at the peer's last sign of life on any disk, with the times at which it was
+    missed and started again. --since and --until keep each crash that may lie in their range. An error that ended a
+    peer comes from its own log. If a clock went back, or two clocks differ, the order may be wrong: this is shown too,
+    and the exit code is 1.
 
-    Peers since 0.9.0 also record the cause of each election, who asked for a change, and when they compacted their logs.
+    Peers since 0.9.0 also record the cause of each election, who asked for a change, and when they compacted their
+    logs.
 
     \b
     Example: shardkv inspect timeline shardkv-data --html timeline.html

@@ -80,21 +80,19 @@ def history(
 ) -> None:
     """Show who changed a key and when, or list all recent writes with the commands that undo them.
 
-    DIR is the directory of a cluster or of one peer, or a peer's address. Without KEY, the writes to the whole store or to
-    --prefix are listed as runs. A run is one client's writes of one kind, without a long pause. A run that removed or
-    overwrote keys has an `inspect undo` command, which saves their old values for `shardkv load`.
-    The last lines say since when the list is complete.
-    --since, --until and --group select whole runs, and never cut one.
+    DIR is the directory of a cluster or of one peer, or a peer's address. Without KEY, the writes to the whole store or
+    to --prefix are listed as runs. A run is one client's writes of one kind, without a long pause. A run that removed
+    or overwrote keys has an `inspect undo` command, which saves their old values for `shardkv load`. The last lines say
+    since when the list is complete. --since, --until and --group select whole runs, and never cut one.
 
-    With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is followed
-    from group to group. If a delete, a batch or the Redis port touched it, the answer begins with the command that
-    undoes that, and with the runs that may belong to the same accident.
-    What an operation did is found by applying the log, and the exports
-    that the peer has kept, or the one in --export. For an entry that is not known to be committed, it shows what the entry
-    would do.
+    With KEY, it shows each operation on the key, what it did, and the moves of its shard. In a cluster, the key is
+    followed from group to group. If a delete, a batch or the Redis port touched it, the answer begins with the command
+    that undoes that, and with the runs that may belong to the same accident. What an operation did is found by applying
+    the log, and the exports that the peer has kept, or the one in --export. For an entry that is not known to be
+    committed, it shows what the entry would do.
 
-    The exit code is 1 if something is not known because a log, state or export is corrupt, or because a group has forked.
-    Other gaps leave it at 0.
+    The exit code is 1 if something is not known because a log, state or export is corrupt, or because a group has
+    forked. Other gaps leave it at 0.
 
     \b
     Example: shardkv inspect history shardkv-data greeting
@@ -165,11 +163,11 @@ def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid
 def _show_recent_writes(
     directory: Path, prefix: bytes, selection: _WriteRunFilter, shards: int | None, in_hex: bool, as_json: bool
 ) -> bool:
-    """Print the output of `shardkv inspect history` without a key: the recent writes to keys that begin with `prefix`, with
-    the commands that help to undo them. Return whether corrupt data on a disk has made the list incomplete.
+    """Print the output of `shardkv inspect history` without a key: the recent writes to keys that begin with `prefix`,
+    with the commands that help to undo them. Return whether corrupt data on a disk has made the list incomplete.
 
-    `directory` is the cluster or peer to read. `shards` is the cluster's number of shards, or None to find it on the disk.
-    With `in_hex`, keys are shown in hex, and with `as_json` the output is JSON.
+    `directory` is the cluster or peer to read. `shards` is the cluster's number of shards, or None to find it on the
+    disk. With `in_hex`, keys are shown in hex, and with `as_json` the output is JSON.
     """
     from shardkv.tools.inspect.checks.doubts import AvailableDisks  # which takes long to load
     from shardkv.tools.inspect.history.recent_writes import caveats_of_run_list, list_recent_writes
@@ -318,12 +316,12 @@ def _keys_text(prefix: bytes, in_hex: bool) -> str:
 
 
 def _save_keys_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> str | None:
-    """Return the shell command that saves keys to a file as they were just before `run`, so that the user can undo the run.
-    A run is a series of writes of one kind by one client, without a long pause.
+    """Return the shell command that saves keys to a file as they were just before `run`, so that the user can undo the
+    run. A run is a series of writes of one kind by one client, without a long pause.
 
-    The command reads the cluster in `directory`. It saves the keys that begin with `prefix`. Without one, it saves those
-    with the common prefix of the run's keys, or the run's only key. Return None if the run has overwritten or removed no
-    value, or if its log entries have no timestamp.
+    The command reads the cluster in `directory`. It saves the keys that begin with `prefix`. Without one, it saves
+    those with the common prefix of the run's keys, or the run's only key. Return None if the run has overwritten or
+    removed no value, or if its log entries have no timestamp.
     """
     if not run.destroyed or not run.first_ms:
         return None

@@ -29,13 +29,12 @@ from shardkv.tools.inspect.text.formatting import (
 @click.option("--hex", "in_hex", is_flag=True, help="Show keys and complete values in hex.")
 @json_option
 def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
-    """List each key whose committed state some disk holds, and the cluster has lost: after a fork, a rollback, a recovery or
-    `ctrl cancel --accept-loss`.
+    """List each key whose committed state some disk holds, and the cluster has lost: after a fork, a rollback, a
+    recovery or `ctrl cancel --accept-loss`.
 
     Give the cluster's directory first, then any other directories of its peers, however old. Shards that may have lost
-    a write are replayed, which needs up to as much space in TMPDIR as the disks have. The last lines say what is not known.
-    Exit code 1 if a write is
-    lost. Otherwise 3 if something is not known.
+    a write are replayed, which needs up to as much space in TMPDIR as the disks have. The last lines say what is not
+    known. Exit code 1 if a write is lost. Otherwise 3 if something is not known.
 
     \b
     Example: shardkv inspect lost shardkv-data /mnt/old/server-2-1

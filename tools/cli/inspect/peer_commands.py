@@ -254,16 +254,17 @@ def log(
 ) -> None:
     """Show the log of a cluster or of a peer in words, one operation a line.
 
-    Of a cluster, it shows each entry that some disk has once: each group in the order of its log, and the groups merged by
-    their times. Where logs differ, the entries of all sides are marked with !. Compacted entries are included as far as a
-    peer has kept them; for a single peer, only with --from.
+    Of a cluster, it shows each entry that some disk has once: each group in the order of its log, and the groups merged
+    by their times. Where logs differ, the entries of all sides are marked with !. Compacted entries are included as far
+    as a peer has kept them; for a single peer, only with --from.
 
     Only entries that meet all the given conditions are shown. --last and --limit count these. Keys, clients, times and
     the first word of a line can be given as they are shown. Times are UTC, and a time of day is one of the day on which
     the log ends. Lines are cut to fit a terminal, but not in a pipe.
 
-    An operation in the log may have been refused: --outcomes shows that. Damaged entries are left out, and the exit code
-    is then 1. DIR may also be a file cut-entries.N, in which a peer has saved the entries that a repair cut from its log.
+    An operation in the log may have been refused: --outcomes shows that. Damaged entries are left out, and the exit
+    code is then 1. DIR may also be a file cut-entries.N, in which a peer has saved the entries that a repair cut from
+    its log.
 
     \b
     Examples: shardkv inspect log shardkv-data --prefix orders/ --by shop

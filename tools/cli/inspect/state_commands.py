@@ -103,7 +103,8 @@ def _query_state(verb: str, directory: Path, shards: int | None, **options: Any)
 
 
 def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
-    """Print `rows` like `print_rows`. If damaged records were left out, warn, and exit with `EXIT_NEGATIVE` at the end."""
+    """Print `rows` like `print_rows`. If damaged records were left out, warn, and exit with `EXIT_NEGATIVE` at the
+    end."""
     wrong = None
     for row in rows:
         print_rows([row], as_json, text)
@@ -179,8 +180,8 @@ def get(
 ) -> None:
     """Show a key of a peer, of a cluster --at a time, or of a backup.
 
-    With --at, give the directory of a cluster, or those of its peers. Then, and for a backup file, --json prints a row for
-    `shardkv load`. The exit code is 1 if the key did not exist, and 3 if the disks cannot prove the answer.
+    With --at, give the directory of a cluster, or those of its peers. Then, and for a backup file, --json prints a row
+    for `shardkv load`. The exit code is 1 if the key did not exist, and 3 if the disks cannot prove the answer.
 
     Otherwise DIR is one peer. Its state on disk is older than the log, because it is written from time to time.
     --through-log also applies the rest of what is committed, as the disks of this peer and of those beside it show.
@@ -258,11 +259,11 @@ def scan(
     With --at, give the directory of a cluster, or those of its peers. Then, and for a backup file, there is no default
     limit, and --json prints only rows for `shardkv load`. The exit code is 3 if the disks cannot prove the answer.
 
-    Otherwise DIR is one peer. Rows of shards that are frozen or just arriving are marked: clients get no answers from them.
-    Exit code 1 if damaged rows were left out.
+    Otherwise DIR is one peer. Rows of shards that are frozen or just arriving are marked: clients get no answers from
+    them. Exit code 1 if damaged rows were left out.
 
-    --sizes adds up the bytes of keys and values by the next part of the key after --prefix. A part ends with punctuation, or
-    where a number follows a word. For a cluster, --at is then `end` by default.
+    --sizes adds up the bytes of keys and values by the next part of the key after --prefix. A part ends with
+    punctuation, or where a number follows a word. For a cluster, --at is then `end` by default.
 
     \b
     Example: shardkv inspect scan shardkv-data/server-1-0 --prefix user/ --limit 20
@@ -419,9 +420,9 @@ def replay(
     """Show a peer's state at an index of its log, by applying the log again.
 
     The log is applied from its beginning, or to the state in --export. If the beginning is compacted, the recent past
-    that the peer keeps is used (`inspect info` shows how far back), or one of its exports, or the stored state.
-    At the index of the stored state, the two states are compared row by row. After a compaction that needs an export;
-    without one, only the stored hash is checked. If they differ, the exit code is 1. If the index cannot be reached, it is 3.
+    that the peer keeps is used (`inspect info` shows how far back), or one of its exports, or the stored state. At the
+    index of the stored state, the two states are compared row by row. After a compaction that needs an export; without
+    one, only the stored hash is checked. If they differ, the exit code is 1. If the index cannot be reached, it is 3.
 
     \b
     Example: shardkv inspect replay shardkv-data/server-1-0 --to-index applied

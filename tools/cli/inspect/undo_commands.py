@@ -86,14 +86,14 @@ def undo(
 ) -> None:
     """Save the values that some runs of writes have overwritten or deleted, for `shardkv load`.
 
-    DIR is the directory of a cluster, which is not changed. `inspect history DIR` lists the runs and their names. Give all
-    runs of an accident at once: each of their keys is saved as it was before their first write to it. A key is left out, and
-    named, if another write has changed it since, if the runs created it, or if its old value has expired.
-    A run from the Redis port, or without a session, may be the work of several programs with one token. The undo then says
-    so in its limits: narrow it with --since, --until or --prefix.
+    DIR is the directory of a cluster, which is not changed. `inspect history DIR` lists the runs and their names. Give
+    all runs of an accident at once: each of their keys is saved as it was before their first write to it. A key is left
+    out, and named, if another write has changed it since, if the runs created it, or if its old value has expired. A
+    run from the Redis port, or without a session, may be the work of several programs with one token. The undo then
+    says so in its limits: narrow it with --since, --until or --prefix.
 
-    The load overwrites what is written to these keys after this command, so pause their writers first.
-    Exit code 1 if the undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an
+    The load overwrites what is written to these keys after this command, so pause their writers first. Exit code 1 if
+    the undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an
     incomplete or empty undo would replace an older file.
 
     \b

@@ -45,8 +45,8 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     was checked. The worst incidents, such as outages, follow the first line, and do not change the result. Only --html
     looks for mass deletes and overwriting loads.
 
-    Exit code 1 if there is a fault. Otherwise 3 if something could not be read, or a cluster's directory does not have all
-    its peers.
+    Exit code 1 if there is a fault. Otherwise 3 if something could not be read, or a cluster's directory does not have
+    all its peers.
 
     \b
     Example: shardkv inspect shardkv-data

@@ -54,8 +54,8 @@ def other_owner_hint(directory: Path) -> str:
 
 
 def refuse_other_data(folder: Path) -> None:
-    """Raise `SettingsError` if the folder is a store, a peer's directory or a database. With a cluster's files in it, it
-    could not be opened any more."""
+    """Raise `SettingsError` if the folder is a store, a peer's directory or a database. With a cluster's files in it,
+    it could not be opened any more."""
     if (folder / "log" / DATA_FILE).exists() or (folder / DATA_FILE).exists():
         raise SettingsError(
             f"{folder} has the data of a peer or another database: give the cluster a folder of its own"
@@ -89,8 +89,8 @@ def non_cluster_file_names(folder: Path) -> list[str]:
 
 
 def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:
-    """Keep the cluster's files out of git. They are named one by one: the folder may have the user's files, too. An ignore
-    file of the user's is not changed."""
+    """Keep the cluster's files out of git. They are named one by one: the folder may have the user's files, too. An
+    ignore file of the user's is not changed."""
     path = folder / GITIGNORE_FILE
     if not path.exists():
         names = dict.fromkeys((*CLUSTER_FILE_PATTERNS, *SECRET_COPY_PATTERNS))

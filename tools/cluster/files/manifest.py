@@ -298,8 +298,8 @@ def _contents_or_errno(path: Path) -> bytes | int | None:
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> None:
-    """Store `manifest` as `cluster.toml`, durably, and its tokens if they are not there. Comments in the file stay. Raises
-    `SettingsError` if the folder has other data."""
+    """Store `manifest` as `cluster.toml`, durably, and its tokens if they are not there. Comments in the file stay.
+    Raises `SettingsError` if the folder has other data."""
     values = {
         "format": SETTINGS_FORMAT,
         **toml_values_to_write(FileKind.MANIFEST, manifest, folder),

@@ -51,7 +51,8 @@ PEER_DIRECTORY_ENTRIES = (
 
 
 def refuse_foreign(settings: PeerSettings) -> None:
-    """Raise `CannotOpen` if the peer's directory is a link to nothing, or has the data of a store or of another peer."""
+    """Raise `CannotOpen` if the peer's directory is a link to nothing, or has the data of a store or of another
+    peer."""
     directory = settings.directory
     if directory.is_symlink() and not directory.exists():
         raise CannotOpen(f"{directory} is a link to {directory.readlink()}, which is not there: is its disk mounted?")

@@ -83,7 +83,8 @@ def settings_of(
 
 
 def refuse_shard_count_mismatch(path: Path, settings: PeerSettings) -> None:
-    """Raise `SettingsError` if the manifest of the same cluster is beside a peer's file, and has another number of shards."""
+    """Raise `SettingsError` if the manifest of the same cluster is beside a peer's file, and has another number of
+    shards."""
     try:
         found = read_toml(path.with_name(MANIFEST_FILE))
     except (OSError, ValueError):

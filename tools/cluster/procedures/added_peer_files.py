@@ -132,8 +132,8 @@ async def refuse_if_ever_configured(folder: Path, joining: int) -> None:
 
 
 async def add_remote_group(cluster: LocalCluster, gid: int, addresses: Sequence[str]) -> bool:
-    """Write the files of a new group, unless they are there. If its peers run, let it join. Returns whether it has joined.
-    Raises `WrongCall`, `SettingsError` and the errors of the controllers' client."""
+    """Write the files of a new group, unless they are there. If its peers run, let it join. Returns whether it has
+    joined. Raises `WrongCall`, `SettingsError` and the errors of the controllers' client."""
     is_member = False
     with cluster.locked(there=True):
         routing = await refresh_manifest(cluster.folder)

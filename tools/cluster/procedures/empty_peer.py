@@ -236,8 +236,8 @@ def _require_startable_incarnation(settings: PeerSettings, incarnation: int) -> 
 async def _join_as_learner(
     rpc: RpcClient, settings: PeerSettings, group: GroupMembers, waiting: NotServingStandIn
 ) -> tuple[PeerSettings, LogId]:
-    """Have the group accept a learner's disk. The learner is committed, so its number is used up: the call cannot add it
-    again after a removal. The leader also refuses the call if the peer has become a voter."""
+    """Have the group accept a learner's disk. The learner is committed, so its number is used up: the call cannot add
+    it again after a removal. The leader also refuses the call if the peer has become a voter."""
     peer, members, address = settings.peer, group.membership, address_text(settings.peers[settings.peer])
     if members.has_removed(peer):
         raise _MustWait(

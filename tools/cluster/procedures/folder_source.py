@@ -147,7 +147,8 @@ class EmbeddedStoreKeySource(KeySource):
         return False
 
     def summary(self, shard: int) -> Summary:
-        """Return the totals of `shard`, with the store's change counter, time and version floor. See `ReadOnlyShardRows`."""
+        """Return the totals of `shard`, with the store's change counter, time and version floor. See
+        `ReadOnlyShardRows`."""
         summary = self._sort_into_shards.summary(shard)
         record, since_ms = self._record, int((time.monotonic() - self._opened) * 1000)
         return summary._replace(

@@ -1,8 +1,8 @@
 """`shardkv peer add` and `peer remove`: change the members of a running group, and the cluster's files with them.
 
 **The rule**: the group decides, and the files follow. Each command first has the change committed, and then brings
-`cluster.toml` in line with what the group says. So it can be killed anywhere and run again, and the file never names a peer
-that was not accepted. The directory's lock is free while a command waits for the group.
+`cluster.toml` in line with what the group says. So it can be killed anywhere and run again, and the file never names a
+peer that was not accepted. The directory's lock is free while a command waits for the group.
 """
 
 from __future__ import annotations
@@ -136,9 +136,10 @@ def _archive_peer_files(folder: Path, name: str) -> None:
 
 
 async def add_peer(cluster: LocalCluster, name: str, address: str | None = None, *, wait: bool = False) -> bool:
-    """Add a peer to its group. Returns whether it votes. If `shardkv up` runs the cluster, the peer is started, and this
-    waits until it has caught up. Otherwise its files are written, and it is a learner until somebody has started it;
-    this waits for that only with `wait`. A peer that is a voter already is left as it is, with a warning if it is silent.
+    """Add a peer to its group. Returns whether it votes. If `shardkv up` runs the cluster, the peer is started, and
+    this waits until it has caught up. Otherwise its files are written, and it is a learner until somebody has started
+    it; this waits for that only with `wait`. A peer that is a voter already is left as it is, with a warning if it is
+    silent.
 
     Raises `ClusterError`, `SettingsError`, and `Refused` if the group does not allow it.
     """

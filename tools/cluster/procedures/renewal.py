@@ -1,6 +1,7 @@
 """`shardkv ctrl renew`: new, empty controllers in place of those that have lost their majority.
 
-They keep their names, and get greater incarnations. So they refuse the Raft messages of an old controller that comes back.
+They keep their names, and get greater incarnations. So they refuse the Raft messages of an old controller that comes
+back.
 
 **The rule**: it can be interrupted anywhere and repeated. It needs no file of a peer, and `cluster.toml` may be old.
 """
@@ -262,8 +263,8 @@ async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], add
 
 
 def record_repair_in_manifest(folder: Path, retired: Collection[int]) -> None:
-    """After a rebuild or a recovery, note in cluster.toml that the controllers have run, and that these groups are retired.
-    `up` and `status` then leave them out."""
+    """After a rebuild or a recovery, note in cluster.toml that the controllers have run, and that these groups are
+    retired. `up` and `status` then leave them out."""
     manifest = need_manifest(folder)
     groups = {gid: replace(group, active=False) if gid in retired else group for gid, group in manifest.groups.items()}
     groups[0] = replace(groups[0], created=groups[0].created or is_renewed(groups[0].incarnations[0]))

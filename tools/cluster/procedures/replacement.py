@@ -127,7 +127,8 @@ def disk_creation_lock(cluster: LocalCluster, name: str) -> AbstractContextManag
 
 
 async def _refuse_if_saving_deleted_files(settings: PeerSettings) -> None:
-    """Raise if the peer is saving its deleted files. Ending it, or renaming its directory, may destroy the last copy."""
+    """Raise if the peer is saving its deleted files. Ending it, or renaming its directory, may destroy the last
+    copy."""
     async with network(settings.cluster, settings.secret) as rpc:
         why = await fetch_file_rescue_message(rpc, address_text(settings.peers[settings.peer]))
     if why:

@@ -1,7 +1,7 @@
 """An operator's join, leave or move. It needs only a client of the controllers, so the simulator runs it too.
 
-**The rule**: judge by the current configuration and by the running change. At a deadline or Ctrl-C, say whether the change
-continues, was dropped, or is not known.
+**The rule**: judge by the current configuration and by the running change. At a deadline or Ctrl-C, say whether the
+change continues, was dropped, or is not known.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ OUTCOME_QUERY_TIMEOUT_S = 3.0
 
 
 class Dropped(Maybe):
-    """The change will never begin. It is a `Maybe` because scripts rely on one exit code for a change that times out."""
+    """The change will never begin. It is a `Maybe` because scripts rely on one exit code for a change that times
+    out."""
 
 
 class Goal(NamedTuple):
@@ -148,7 +149,8 @@ async def _running_change_for(goal: Goal, deadline_s: float) -> int:
 
 
 async def _wait_for_change(goal: Goal, num: int, deadline_s: float) -> int:
-    """Wait for change `num`. A second request would wait in the queue, and begin again what an operator has cancelled."""
+    """Wait for change `num`. A second request would wait in the queue, and begin again what an operator has
+    cancelled."""
     with trio.move_on_after(deadline_s):
         while (await goal.client.query(deadline_s=None)).num < num:
             await trio.sleep(CHANGE_POLL_S)
@@ -168,7 +170,8 @@ def _still_running_error(num: int, request: bytes = b"") -> Maybe:
 
 async def _abandon_request(client: ControllerClient, request: bytes) -> int | KvError:
     """Stop waiting for a request, and cancel it if it is still queued. The controllers record that, so a late copy
-    starts nothing. Returns the number of its configuration if it is done, or else the error that says what becomes of it."""
+    starts nothing. Returns the number of its configuration if it is done, or else the error that says what becomes of
+    it."""
     show = command("shardkv ctrl request", request.hex())
     with trio.move_on_after(OUTCOME_QUERY_TIMEOUT_S), suppress(KvError):
         state, num, why = await client.request_state(request)

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 TOKEN_PROPAGATION_TIMEOUT_S = 6.0
 """How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
 STATUS_TIMEOUT_S = 2.0
-"""How long a peer may take to report its state. It may be in another region, and a first call takes several round trips."""
+"""How long a peer may take to report its state. It may be in another region, and a first call takes several round
+trips."""
 POLLING_STATUS_TIMEOUT_S = 0.5
 """The shorter status timeout for a caller that polls through the same client, which keeps connecting between the
 calls."""

@@ -1,4 +1,5 @@
-"""Bring the `cluster.toml` of a cluster of `shardkv init` up to date. The cluster may have been changed from another copy."""
+"""Bring the `cluster.toml` of a cluster of `shardkv init` up to date. The cluster may have been changed from another
+copy."""
 
 from __future__ import annotations
 

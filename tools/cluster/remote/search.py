@@ -1,7 +1,7 @@
 """The search for the peers of a running cluster. `RunningCluster` starts it.
 
-**The rule**: files and options only say where to begin. Any peer names the controllers, the controllers name the groups, and
-each group names its members. What a file says counts only where nobody answers.
+**The rule**: files and options only say where to begin. Any peer names the controllers, the controllers name the
+groups, and each group names its members. What a file says counts only where nobody answers.
 """
 
 from __future__ import annotations

@@ -124,8 +124,8 @@ async def _with_controller_view(situation: Situation, view: ControllerView) -> S
 
 
 async def _poll_until_settled(cluster: RunningCluster, situation: Situation, only: int | None = None) -> Health:
-    """Poll the cluster until no transient problem is left, or for about `PROBLEM_GRACE_PERIOD_S`, and return its health. With
-    `only`, wait just for that group.
+    """Poll the cluster until no transient problem is left, or for about `PROBLEM_GRACE_PERIOD_S`, and return its
+    health. With `only`, wait just for that group.
 
     Followers get that long to reach the first commit index that their leader reported. A shard counts as unserved only
     if it was unserved in every poll.
@@ -246,8 +246,8 @@ def _with_peer_states(situation: Situation, health: Health, old: Mapping[str, Pe
     # Only shard groups count: the controllers (group 0) are never members of a configuration.
     serving_groups = {row["gid"] for row in answering if row["gid"] and _serves_a_shard(row)}
     given_up = situation.retired
-    # A later rebuild forgets that a group was given up, but its peers still claim shards. Without a configuration (`num`
-    # is 0 or None), the members are not known.
+    # A later rebuild forgets that a group was given up, but its peers still claim shards. Without a configuration
+    # (`num` is 0 or None), the members are not known.
     if situation.num:
         given_up = given_up | (serving_groups - situation.members)
     returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
@@ -256,8 +256,8 @@ def _with_peer_states(situation: Situation, health: Health, old: Mapping[str, Pe
     controllers_have_run = any(row["commit"] and row["incarnation"] in situation.unstarted for row in answering)
     return replace(
         situation,
-        # Served shards show that there was a configuration. Not so in a local cluster: `up --from` installs shards before
-        # the first one. There `situation` has the answer from `cluster.toml`.
+        # Served shards show that there was a configuration. Not so in a local cluster: `up --from` installs shards
+        # before the first one. There `situation` has the answer from `cluster.toml`.
         has_a_past=situation.has_a_past or (bool(serving_groups) and not situation.local),
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),

@@ -121,7 +121,8 @@ class OperatorStep(NamedTuple):
 
 
 def unfinished(situation: Situation) -> list[OperatorStep]:
-    """List what is unfinished, in the order in which it should be done. Later steps may show only when these are done."""
+    """List what is unfinished, in the order in which it should be done. Later steps may show only when these are
+    done."""
     steps = []
     if situation.returned:
         peers = ", ".join(sorted(f"{name} at {address}" for address, name in situation.returned.items()))
@@ -271,8 +272,8 @@ def _initial_data_advice(situation: Situation) -> OperatorStep | None:
 
 
 def unfinished_restore_advice(source: str) -> str:
-    """Say how to finish the restore or the `up --from` of a cluster of `shardkv up` with this `Manifest.source`. A plain
-    `shardkv up` is refused until then. Returns "" if there is no such work."""
+    """Say how to finish the restore or the `up --from` of a cluster of `shardkv up` with this `Manifest.source`. A
+    plain `shardkv up` is refused until then. Returns "" if there is no such work."""
     return str(_initial_data_advice(Situation(local=True, source=source)) or "")
 
 
@@ -340,8 +341,8 @@ def _rebuild_controllers_step(situation: Situation) -> OperatorStep:
 
 def _recovery_advice(situation: Situation, lost: frozenset[int]) -> OperatorStep:
     """Advise how to finish or begin the recovery of the `lost` groups."""
-    # A rebuild has gone on without the `left_out` groups, and a recovery has given up the `retired` ones. The others are
-    # only down, and may come back.
+    # A rebuild has gone on without the `left_out` groups, and a recovery has given up the `retired` ones. The others
+    # are only down, and may come back.
     waiting = lost & (situation.left_out | situation.retired)
     texts = [f"the shards of {_format_groups(waiting)} wait for a recovery"] if waiting else []
     texts += [f"The {recovery.text} was interrupted, or still runs" for recovery in situation.recoveries]

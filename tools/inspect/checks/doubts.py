@@ -377,8 +377,8 @@ def mismatch_doubts(
 ) -> Iterator[Doubt]:
     """Yield a doubt for each group that, by the verdict's checks, has lost entries or has peers whose states differ.
 
-    `event_logs` has the peers' event logs, which were read before their disks. The groups in `explained` are checked only
-    against those event logs.
+    `event_logs` has the peers' event logs, which were read before their disks. The groups in `explained` are checked
+    only against those event logs.
     """
     known = committed_config(members.groups.get(0))
     # A group that was given up is expected to have missed its moves.

@@ -194,7 +194,8 @@ def _find_old_disks(
 ) -> tuple[dict[Path, OldDisk], dict[Path, Finding]]:
     """Return two dicts by path: the disks that no current member uses, and for each replaced disk the fault to report
     if its peer would start on it."""
-    # A disk that was set aside takes part if it is of this cluster, so that it can get a more exact reason than its name.
+    # A disk that was set aside takes part if it is of this cluster, so that it can get a more exact reason than its
+    # name.
     owned = [*ours, *((disk, disk.owner) for disk in aside if disk.owner and disk.owner.cluster == cluster)]
     renewed = {old.disk.place: old for old in _superseded_controller_disks(owned)}
     # Disks from before a renewal know nothing of the current controllers, so their memberships are ignored.
@@ -253,8 +254,8 @@ def _removed_peer_disks(owned: DisksWithOwners) -> Iterator[OldDisk]:
 def _superseded_controller_disks(owned: DisksWithOwners) -> Iterator[OldDisk]:
     """Yield the disks of controllers from before the last renewal.
 
-    New controllers have the names of the old ones, and incarnations far above those of the last members. Their logs have
-    nothing in common.
+    New controllers have the names of the old ones, and incarnations far above those of the last members. Their logs
+    have nothing in common.
     """
     controllers = [(disk, owner) for disk, owner in owned if owner.gid == 0]
     memberships = [_voter_incarnations(disk) for disk, _ in controllers]
@@ -262,7 +263,8 @@ def _superseded_controller_disks(owned: DisksWithOwners) -> Iterator[OldDisk]:
     # disk names any voters, nothing is below the default, and no disk counts as old.
     present = max(filter(None, memberships), key=min, default=[0])
     for (disk, owner), voters in zip(controllers, memberships, strict=True):
-        # Its own incarnation is not enough: a controller that was removed earlier may have a greater one than the new ones.
+        # Its own incarnation is not enough: a controller that was removed earlier may have a greater one than the new
+        # ones.
         incarnations = [owner.incarnation, *voters]
         # A peer that is added or replaced gets an incarnation within `MAX_INCARNATION_DISTANCE` of a member's.
         is_related = any(

@@ -38,7 +38,8 @@ def damage_findings(disk: InspectedDisk, group: ReplicaGroup | None, whole: bool
     left_by_crash = [text for text in disk.problems if text not in damages]
     yield from (Finding("note", "needs-snapshot", place, text) for text in left_by_crash)
     yield from _notes_on_entries_cut_by_repair(disk, group)
-    # past/ keeps compacted entries. Damage there is only a note: a power cut can cause it, and the peer needs none of it.
+    # past/ keeps compacted entries. Damage there is only a note: a power cut can cause it, and the peer needs none of
+    # it.
     if disk.facts and disk.facts.past_damage:
         yield peer_findings.corrupt_undo_log(disk, disk.facts.past_damage)
     if not damages:
@@ -118,8 +119,8 @@ def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, 
 
     state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
     salvage = peer_findings.salvage_command(disk, state_only=state_only)
-    # A folder of `shardkv.open` and a kvsrv never had a log. But an unreadable state (no owner) cannot say whether it had
-    # one, and then a peer's name suggests that it did.
+    # A folder of `shardkv.open` and a kvsrv never had a log. But an unreadable state (no owner) cannot say whether it
+    # had one, and then a peer's name suggests that it did.
     is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
     is_controller = _is_controller(disk)
     last_resort = peer_findings.sole_copy_advice(disk, is_controller=is_controller, state_only=state_only)
@@ -141,7 +142,8 @@ def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, 
     # It was given without its group, whose other disks may be intact elsewhere. A group of one voter has no others.
     if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
         return f"{peer_findings.INSPECT_GROUP_ADVICE} {salvage}"
-    # With a size of 0, no disk names the voters, so no other is known. A whole log needs no other to make the state again.
+    # With a size of 0, no disk names the voters, so no other is known. A whole log needs no other to make the state
+    # again.
     can_replay = is_only_state_damaged(disk) and disk.facts is not None and not disk.facts.base
     if group.size <= 1 and not can_replay:
         return f"{peer_findings.SOLE_PEER_ADVICE} {last_resort}"
@@ -244,13 +246,14 @@ def _older_than_event_log(disk: InspectedDisk, events: EventLogSummary) -> Itera
     # Without a log there are no numbers to compare, and a damaged disk has its own finding.
     if facts is None or facts.shape is None or disk.damage:
         return
-    # A recovering or forming peer does not vote (`counts`), so what it forgot does no harm. `boot` counts the starts: a new
-    # or migrated disk has had none, so the log of events is its predecessor's.
+    # A recovering or forming peer does not vote (`counts`), so what it forgot does no harm. `boot` counts the starts: a
+    # new or migrated disk has had none, so the log of events is its predecessor's.
     if not facts.shape.counts or not facts.boot:
         return
     if events.boot > facts.boot:
         yield peer_findings.starts_missing_from_disk(disk, facts.boot, events)
-    # A copy made during the last run has the right `boot`. With a greater one, the disk is newer than the log of events.
+    # A copy made during the last run has the right `boot`. With a greater one, the disk is newer than the log of
+    # events.
     elif events.boot == facts.boot and events.term > facts.shape.term:
         yield peer_findings.term_behind_event_log(disk, facts.shape.term, events)
 
@@ -302,7 +305,8 @@ def _simultaneous_stale_starts(
     """Return the latest starts on old copies before which all `size` peers were down at the same moment, or an empty
     list."""
     starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.stale_starts]
-    # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of one.
+    # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of
+    # one.
     for moment in sorted((relapse.time_ms for _, _, relapse in starts), reverse=True):
         down = [
             (disk, events, relapse) for disk, events, relapse in starts if relapse.since_ms <= moment <= relapse.time_ms
@@ -423,7 +427,8 @@ def _describe_journal_trouble(log: PeerLog) -> Iterator[tuple[Kind, str]]:
             peer_findings.describe_journal_line(about_space[-1]),
         )
     for line in last_run:
-        # The rest of such a name says what was repaired. Unlike a shortage, each repair or rollback is a note of its own.
+        # The rest of such a name says what was repaired. Unlike a shortage, each repair or rollback is a note of its
+        # own.
         if line.name.startswith(REPAIR_LINE_PREFIX):
             yield "repaired", peer_findings.describe_journal_line(line)
         elif line.name == "went back in time":

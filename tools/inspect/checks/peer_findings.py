@@ -294,8 +294,8 @@ def pending_member_change(group: ReplicaGroup, newest: PeerLog, change: str, nam
 
 
 def describe_recovering(recover_to: LogId) -> str:
-    """Return the text for a recovering peer, which does not vote until its log reaches `recover_to` (`ZERO_LOG_ID` if it does
-    not know how much it has lost)."""
+    """Return the text for a recovering peer, which does not vote until its log reaches `recover_to` (`ZERO_LOG_ID` if
+    it does not know how much it has lost)."""
     if recover_to == ZERO_LOG_ID:
         return "it went back in time and knows it: it does not vote until its group has filled it again"
     return f"it does not vote until it has the entries up to {format_position(recover_to)}"

@@ -172,7 +172,8 @@ def revise_rollback_advice(group: ReplicaGroup, findings: Sequence[Finding]) -> 
 
 
 def have_forked(one: PeerLog, other: PeerLog) -> bool:
-    """Tell whether two logs of a group have forked: a term has two leaders, or they have committed different entries."""
+    """Tell whether two logs of a group have forked: a term has two leaders, or they have committed different
+    entries."""
     leaders = dict(one.facts.leaders)
     if any(leaders.get(term, peer) != peer for term, peer in other.facts.leaders):
         return True

@@ -44,7 +44,8 @@ def committed_config(controllers: ReplicaGroup | None) -> CommittedConfig | None
 def facts_if_quorum_readable(group: ReplicaGroup) -> list[DiskFacts]:
     """Return the facts of the group's peers that have a usable state, if they include enough voters to overlap every
     majority. At least one of them then has each committed entry. Otherwise return an empty list."""
-    # `later` is the last reading of a disk. A usable state gives `shards` in a shard group, and `stages` in a controller.
+    # `later` is the last reading of a disk. A usable state gives `shards` in a shard group, and `stages` in a
+    # controller.
     with_state = [
         disk.later for disk in group.disks if disk.later and (disk.later.shards is not None or disk.later.stages)
     ]
@@ -61,7 +62,8 @@ def facts_if_quorum_readable(group: ReplicaGroup) -> list[DiskFacts]:
 
 def _stored_shards(group: ReplicaGroup) -> Mapping[int, ShardFacts]:
     """Return the shards in the newest stored state of a group."""
-    # `applied` is None if the state is unusable. `shards` is None also for a controller, or if the log does not continue it.
+    # `applied` is None if the state is unusable. `shards` is None also for a controller, or if the log does not
+    # continue it.
     states = [log.facts for log in group.logs if log.facts.applied and log.facts.shards is not None]
     if not states:
         return {}
@@ -71,7 +73,8 @@ def _stored_shards(group: ReplicaGroup) -> Mapping[int, ShardFacts]:
 def last_change_reached(peers: list[DiskFacts], shard: int) -> tuple[int, bool]:
     """Return (change number, is past copying) for the latest move step of `shard` in the states or logs of `peers`. The
     flag is false if the shard is only being copied in. Returns (0, False) if there is no step."""
-    # `shards` are from the stored state, and `moves` from the entries after it. A "staging" shard is still being copied.
+    # `shards` are from the stored state, and `moves` from the entries after it. A "staging" shard is still being
+    # copied.
     records = [record for facts in peers if (record := (facts.shards or {}).get(shard))]
     steps = [facts.moves[shard] for facts in peers if shard in facts.moves]
     return max([(0, False), *steps, *((record.num, record.state != "staging") for record in records)])
@@ -175,7 +178,8 @@ def shards_left_frozen(group: ReplicaGroup, known: CommittedConfig) -> set[int]:
     newest = max(peers, key=lambda facts: facts.applied or (0, 0), default=None)
     if newest is None or newest.applied is None:
         return set()  # the peers at hand may only lag
-    # A step that thaws the shard may be in a log that goes beyond that state. `moves` has the shards with unapplied steps.
+    # A step that thaws the shard may be in a log that goes beyond that state. `moves` has the shards with unapplied
+    # steps.
     ahead = [facts for facts in peers if facts.shape and facts.shape.last.index > newest.applied.index]
     may_be_kept = {shard for facts in ahead for shard in facts.moves}
     owned = {shard for shard, gid in enumerate(known.records.owners) if gid == group.gid}
@@ -213,8 +217,8 @@ def change_notes(groups: Mapping[int, ReplicaGroup], known: CommittedConfig | No
     records = known.records
     if records.posted > records.current:
         yield cluster_findings.unfinished_change(groups[0].place, records, _change_progress(groups, records.posted))
-    # `open` shards are not where the last change wanted them. A late cancel leaves none. And a shard whose keys would belong
-    # to no group stays without a cancel, which the controllers report as cancelled too.
+    # `open` shards are not where the last change wanted them. A late cancel leaves none. And a shard whose keys would
+    # belong to no group stays without a cancel, which the controllers report as cancelled too.
     elif records.cancelled or records.open:
         yield cluster_findings.cancelled_change(groups[0].place, records)
 

@@ -63,8 +63,8 @@ class EventLogSummary:
 
     `boot` (the number of starts) and `term` are what the peer found on its disk at its latest start, at `time_ms`.
     `term` is higher if the peer has been the leader since. `deaths` are the fatal errors, oldest first, and `dead` is
-    true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable` says
-    why the file could not be read.
+    true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable`
+    says why the file could not be read.
     """
 
     file: Path
@@ -97,8 +97,8 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
 def ignore_disk_replacements(
     event_logs: Mapping[Path, EventLogSummary | None], disks: Iterable[InspectedDisk]
 ) -> dict[Path, EventLogSummary | None]:
-    """Return a copy of the event log summaries `event_logs` without the apparent rollbacks that were really a change to a
-    new disk.
+    """Return a copy of the event log summaries `event_logs` without the apparent rollbacks that were really a change to
+    a new disk.
 
     A new disk counts its starts from 1 again, and its first start may be missing from the event log. The disk's journal
     has the time of that start, until the line is dropped for its age.

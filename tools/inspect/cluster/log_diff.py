@@ -29,10 +29,10 @@ class DiffRange:
     """Consecutive indexes with the same result: a line of `diff`, and an object of `diff --json`.
 
     `state`: agree, missing (some peers do not have the entries yet), conflict (they have different ones), gap (a log
-    has a hole, or entries that cannot be read), compacted (no peer has them any more). `terms`: the term at each peer that
-    has the first entry. `committed`: in a conflict, the peers that have stored that their entry is committed. `fatal`: no
-    crash explains it, and `why` says which rule is broken. `diverged`: in a conflict, the peers that differ from a
-    majority which agrees.
+    has a hole, or entries that cannot be read), compacted (no peer has them any more). `terms`: the term at each peer
+    that has the first entry. `committed`: in a conflict, the peers that have stored that their entry is committed.
+    `fatal`: no crash explains it, and `why` says which rule is broken. `diverged`: in a conflict, the peers that differ
+    from a majority which agrees.
     """
 
     first: int
@@ -171,8 +171,8 @@ def _merged_range(
     if best.state != "short":
         return best, voters
     compacted_by = [name for name, log in logs.items() if log.base >= line.first]
-    # Entries that too few peers have, or that are damaged, end the merged log at the first of them. If there are neither,
-    # running peers have compacted them since their bases were read.
+    # Entries that too few peers have, or that are damaged, end the merged log at the first of them. If there are
+    # neither, running peers have compacted them since their bases were read.
     if not compacted_by and (sides or line.state == "gap"):
         return replace(best, last=line.first), voters
     # Only committed entries are compacted, so the merged log goes on although no majority shows them.
@@ -299,7 +299,8 @@ def _rate_side_support(
 ) -> tuple[MergedRange, list[list[int]]]:
     """Return a `MergedRange` that says how well one version of some entries (`side`) is supported: "committed",
     "quorum" or "short". Also return the voters from there on, given the `voters` before it."""
-    # A membership counts from its own entry on, where `_range_boundaries` begins a range. Any log of the side has that entry.
+    # A membership counts from its own entry on, where `_range_boundaries` begins a range. Any log of the side has that
+    # entry.
     memberships = (entry for entry in logs[side.names[0]].entry_events if isinstance(entry, MembersChanged))
     voters = next((entry.voters for entry in memberships if entry.index == side.first), voters)
     peers = {_disk_identity(logs[name]): name for name in side.names}  # copies of one disk are one peer

@@ -95,8 +95,8 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
 def _known_ranges(others: Iterable[PeerTrace]) -> list[tuple[int, int, int]]:
     """Return (gid, first, last) for each range of committed entries that `others` already cover, and that the next
     trace may therefore leave out."""
-    # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has compacted
-    # entries (`kept`), or begins at entry 1.
+    # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has
+    # compacted entries (`kept`), or begins at entry 1.
     with_whole_past = (other for other in others if not other.gaps and (other.kept or other.first == other.origin + 1))
     return [(other.gid, other.first, other.durable_commit) for other in with_whole_past]
 
@@ -177,7 +177,8 @@ def _read_in_batches(
                     traces.append(_parse_trace(places[done], iter(answer["trace"])))
                     done += 1
                 continue
-        # An address needs a process of its own. So does the place at which a batch has failed, to show if it is to blame.
+        # An address needs a process of its own. So does the place at which a batch has failed, to show if it is to
+        # blame.
         found, code = read_each(lambda place: read_trace(place, traces), places[done : done + 1], report)
         traces.extend(found)
         done, worst = done + 1, max(worst, code)

@@ -394,8 +394,8 @@ def count_records(file: Path) -> int:
 def _is_old_export(file: Path) -> bool:
     """Return whether the first release wrote an export.
 
-    The first record of a shard says so. A peer without one has no keys, so the end of its export is near, where all tables
-    are known.
+    The first record of a shard says so. A peer without one has no keys, so the end of its export is near, where all
+    tables are known.
     """
     with _open_export(file) as stream:
         reader = ExportReader(stream, str(file))
@@ -544,8 +544,8 @@ def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, m
             f"{file} does not fit the exports in {made.parent}: {fit.why}. They are from different moments: "
             "export a stopped cluster, or use `shardkv backup`"
         )
-    # The first `up` computes the floor from this change number. So it must not fall below that of an earlier import, as it
-    # would if `fit` knows none.
+    # The first `up` computes the floor from this change number. So it must not fall below that of an earlier import, as
+    # it would if `fit` knows none.
     num = max(fit.num, manifest.origin.number if manifest.origin.kind == "import" else 0)
     return replace(
         manifest,

@@ -61,8 +61,8 @@ def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> Consist
     if certain is not None and certain.stages:
         # And whatever a group may have done, the controllers and the other groups must have the steps before it.
         misfits += _stale_controller_problems(certain.changes, certain.stages[-1], happened)
-        # `required_move_steps` looks for a shard's source only among these keys. A group is missing in `happened` if its
-        # newest peer is not usable.
+        # `required_move_steps` looks for a shard's source only among these keys. A group is missing in `happened` if
+        # its newest peer is not usable.
         misfits += _stale_group_problems(
             certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has
         )
@@ -106,7 +106,8 @@ def _stale_group_problems(
         # Nothing is certain about a group with too few imported peers to elect one.
         for shard, step in steps.items() if gid in has else ():
             record, (num, gains, other) = has[gid].get(shard, ShardFacts("absent", 0, 0)), step
-            # A group can miss giving up a shard only if it had it: it still serves it, or `other` has got it from there.
+            # A group can miss giving up a shard only if it had it: it still serves it, or `other` has got it from
+            # there.
             if step.is_missed((record.num, True), record.state == "serving" or bool(other)):
                 done = f"gave it shard {shard}" if gains else f"took shard {shard} from it"
                 got = f"group {other} has got shard {shard} in change {num}, and group {gid} is from before that"

@@ -166,7 +166,8 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
 
 
 def _meta_page_problems(path: Path) -> list[str]:
-    """Return why the meta pages of an environment do not say which commit is the last one. The list is empty if they do."""
+    """Return why the meta pages of an environment do not say which commit is the last one. The list is empty if they
+    do."""
     try:
         read_file_sizes(path)
         check_meta_pages(path)
@@ -257,15 +258,14 @@ def _survey_damage(directory: Path, envs: dict[str, DamagedEnvironment]) -> Dama
             _read_or_none(lambda: read_snapshot_install_intent(txn)),
         )
         survey.clock = _read_or_none(lambda: read_group_and_wall_time(txn, survey.boot))
-        # The intent is the position of a snapshot that is being installed. If the state is already there, only the log's
-        # base is left to move, as the peer's next start would do.
+        # The intent is the position of a snapshot that is being installed. If the state is already there, only the
+        # log's base is left to move, as the peer's next start would do.
         if survey.intent is not None and applied is not None and survey.intent[0] == applied[0]:
             survey.base = survey.intent
     for env in envs.values():
         for table in env.engine.tables:
-            # A state has two sets of tables, NAME@0 and NAME@1, and `slot` says which is in use. The other has at most a
-            # part of a snapshot, so damage in it loses nothing.
-            # If `slot` cannot be read, either may be in use.
+            # A state has two sets of tables, NAME@0 and NAME@1, and `slot` says which is in use. The other has at most
+            # a part of a snapshot, so damage in it loses nothing. If `slot` cannot be read, either may be in use.
             is_unused = env.kind == "state" and slot is not None and table.endswith(f"@{1 - slot}")
             if not is_unused:
                 _scan_table(env, table, survey)
@@ -341,8 +341,8 @@ def _candidate_plans(
     """Yield the plans to try, beginning with the one that keeps the most."""
     hard = survey.hard
     base = survey.base
-    # `_survey_damage` counts a missing `base` as damage of the log, and a missing `applied` as damage of the state. So for
-    # "whole", "drop-state" and "cut", the tests for None only narrow the types.
+    # `_survey_damage` counts a missing `base` as damage of the log, and a missing `applied` as damage of the state. So
+    # for "whole", "drop-state" and "cut", the tests for None only narrow the types.
     if not losses and base is not None:
         yield RepairPlan("whole", base, survey.good.index, True, hard)
     if envs["state"].bad and not envs["log"].bad and base is not None:
@@ -457,8 +457,8 @@ def _kept_log(env: DamagedEnvironment, first: int, last: int) -> Iterator[Record
 def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: Row) -> None:
     hard = plan.hard
     if plan.way not in LOSSLESS_REPAIR_WAYS:
-        # A start takes a log that ends before `log_end` for a loss, so that must follow the cut. `highest` bounds what the
-        # peer may have acknowledged, so it never falls.
+        # A start takes a log that ends before `log_end` for a loss, so that must follow the cut. `highest` bounds what
+        # the peer may have acknowledged, so it never falls.
         last = txn.last("entries")
         ends = plan.base[0] if last is None else unpack_entry(loads_stored(last[1])).id
         hard = replace(hard, log_end=ends, highest=max(hard.highest, hard.recover_to, ends))

@@ -106,7 +106,8 @@ class EntrySource:
         yield from readable_entries(self._log, max(first, self._first_log_index), last)
 
     def members_before(self, index: int) -> Membership | None:
-        """Return the membership before an entry, like `readable_entries.members_before`, but also from the recent past."""
+        """Return the membership before an entry, like `readable_entries.members_before`, but also from the recent
+        past."""
         if self._window is None or index >= self._first_log_index:
             return members_before(self._log, index)
         earlier = self.backwards(self.low, index - 1)

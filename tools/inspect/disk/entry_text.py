@@ -283,8 +283,8 @@ def _format_peer_change(peer: int, old: Membership, new: Membership) -> str:
     if old.is_voter(peer) != new.is_voter(peer):
         return f"becomes {role}"
     if added and added != added_before:
-        # `disk` is the id of the disk that the group accepts for this learner. It goes back to 0 when the leader shuts out
-        # a disk that was given up.
+        # `disk` is the id of the disk that the group accepts for this learner. It goes back to 0 when the leader shuts
+        # out a disk that was given up.
         return {0: "has its old disk shut out", ABANDONED_DISK_ID: "gives up its disk"}.get(
             added.disk, "has a disk admitted"
         )
@@ -546,8 +546,8 @@ def format_outcome(command: Command | None, outcome: Row) -> str:
 def outcome_for_keys(command: Command | None, outcome: Row | None, wanted: Callable[[bytes], bool]) -> Row | None:
     """Return `outcome`. For a batch of one-key transactions, its text is narrowed to the `wanted` keys, to match
     `EntryFormatter.format_for_keys`."""
-    # Only in a conditional batch can one key be written and another one not. Which ones, the reply in `fields` says, if the
-    # outcome is known and has one.
+    # Only in a conditional batch can one key be written and another one not. Which ones, the reply in `fields` says, if
+    # the outcome is known and has one.
     if not (outcome and outcome["fields"] and isinstance(command, Transact) and _is_conditional_batch(command)):
         return outcome
     if outcome["code"] != "OK" or outcome["effect"] == "duplicate":  # that holds for all its keys
@@ -580,8 +580,8 @@ def _format_txn_outcome(command: Transact, reply: Any, effect: str | None) -> st
     # If a session has not kept a reply, such as a long one, a text stands in for it.
     if not isinstance(reply, list):
         return "answered, the reply is no longer known"
-    # The effect is "none" if a replay saw no change in the shard, which outranks what the steps have replied. It is None for
-    # a reply that a session remembers, and then the reply alone decides.
+    # The effect is "none" if a replay saw no change in the shard, which outranks what the steps have replied. It is
+    # None for a reply that a session remembers, and then the reply alone decides.
     wrote = effect != "none" and did_txn_write(command, reply)
     checks_held = reply[0]
     if checks_held:

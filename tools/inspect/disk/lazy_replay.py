@@ -25,8 +25,8 @@ class NeedsAllShards(Exception):
 
 
 class Replay:
-    """A replay of consecutive entries that gives the state before each, starting from the state of `replayer`. It applies
-    each entry that the caller has not applied itself.
+    """A replay of consecutive entries that gives the state before each, starting from the state of `replayer`. It
+    applies each entry that the caller has not applied itself.
 
     With `shard`, it skips the clients' writes to all other shards, and may raise `NeedsAllShards`.
     """
@@ -58,8 +58,8 @@ class Replay:
         elif isinstance(command, KeyCommand) and shard_of(command.key, self._shards) != self._shard:
             self._is_partial = True
         elif self._is_partial and isinstance(command, Expire):
-            # All shards share its limit of rows, and the moment of a removal decides later versions. It is harmless only
-            # if this shard has nothing to remove: it has lost no row, and none is left over.
+            # All shards share its limit of rows, and the moment of a removal decides later versions. It is harmless
+            # only if this shard has nothing to remove: it has lost no row, and none is left over.
             rows = replayer.record(self._shard).rows
             has_more = loads_stored(replayer.apply_operation(operation))[1]
             if has_more or replayer.record(self._shard).rows != rows:

@@ -101,8 +101,8 @@ def _environment_paths(directory: Path) -> dict[str, Path]:
         raise NothingToRead(f"{directory} is not the directory of a peer: it has no state/")
     # The first release had another format.
     refuse_old_peer(directory)
-    # A kvsrv has neither log/ nor slots. So a state with slots ("rows@0") shows that there was a log/, even if it is gone.
-    # There is a set of names for each of the last two commits.
+    # A kvsrv has neither log/ nor slots. So a state with slots ("rows@0") shows that there was a log/, even if it is
+    # gone. There is a set of names for each of the last two commits.
     has_slots = any("@" in name for names in table_names(disk.databases["state"]) for name in names)
     kinds = ("log", "state") if "log" in present or has_slots else ("state",)
     return {kind: disk.databases[kind] for kind in kinds}
@@ -264,9 +264,9 @@ class OpenPeer:
     def view(self, shards: int | None = None) -> Iterator[PeerView]:
         """Open a view of both environments.
 
-        Keep it short: while it is open, a running peer cannot reuse pages. `shards` is the cluster's number of shards, for
-        a group whose state does not say it yet. Raises `StoreError` if state/ cannot be used, `FormatMismatch` if the state
-        says another number.
+        Keep it short: while it is open, a running peer cannot reuse pages. `shards` is the cluster's number of shards,
+        for a group whose state does not say it yet. Raises `StoreError` if state/ cannot be used, `FormatMismatch` if
+        the state says another number.
         """
         if self.without_state:
             raise StoreError(self.without_state)
@@ -399,7 +399,8 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
         if not mixed and not errors and (wrong := stamp_mismatch(stamps)):
             raise MixedPeerDatabases(wrong)
         unusable = {kind: str(error) for kind, error in errors.items()}
-        # We cannot interpret the tables of a user's state machine. `verify` passes `mixed`, and still checks their records.
+        # We cannot interpret the tables of a user's state machine. `verify` passes `mixed`, and still checks their
+        # records.
         if "state" in engines and _custom_machine_tables(paths["state"]):
             if "state" in needed and not mixed:
                 raise NothingToRead(f"{directory}: {CUSTOM_STATE_MACHINE_NOTE}")

@@ -81,14 +81,16 @@ class UnappliedMembershipsAndMoves:
 
 
 def read_log_shape(directory: Path) -> Row:
-    """Return {cluster, gid, shape}: the fields of `LogShape`, null for a kvsrv. Raises `StoreError` and `CodecError`."""
+    """Return {cluster, gid, shape}: the fields of `LogShape`, null for a kvsrv. Raises `StoreError` and
+    `CodecError`."""
     with open_log(directory) as peer:
         found = asdict(log_shape(peer)) if "log" in peer.engines else None
         return {"cluster": peer.stamp.cluster.hex(), "gid": peer.stamp.gid, "shape": found}
 
 
 def log_shape(peer: OpenPeer) -> LogShape:
-    """Read the shape of a peer's log. It needs no state/, and reads few entries. Raises `StoreError` and `CodecError`."""
+    """Read the shape of a peer's log. It needs no state/, and reads few entries. Raises `StoreError` and
+    `CodecError`."""
     applied = ZERO_LOG_ID, EMPTY_MEMBERSHIP
     with suppress(StoreError, CodecError), peer.view() as view:
         applied = read_applied(view.meta)[:2]
@@ -111,7 +113,8 @@ def read_facts(directory: Path, with_state: bool = True) -> Row:
 
 
 def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedMembershipsAndMoves | None = None) -> Row:
-    """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this view."""
+    """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this
+    view."""
     found, applied = _identity(peer), ZERO_LOG_ID
     if view.log is not None:
         applied, members, state_hash = read_applied(view.meta)
@@ -215,8 +218,8 @@ def _shape_and_members(
     first, ends = _term_boundaries(log, base)
     # `holds` looks only at `first` and `ends`, so the other fields are placeholders.
     in_log = LogShape(peer.stamp.peer, 0, hard.term, 0, first, ends, ()).holds(applied)
-    # Installing a snapshot stores an intent in log/, then replaces the state, and empties the log last. In between, the old
-    # log may not lead to the state. The shape is then the one that the next start will leave.
+    # Installing a snapshot stores an intent in log/, then replaces the state, and empties the log last. In between, the
+    # old log may not lead to the state. The shape is then the one that the next start will leave.
     is_installing = intent is not None and intent[0] == applied
     if is_installing and not in_log:
         base, members = stored
@@ -224,8 +227,8 @@ def _shape_and_members(
         ends = (applied,)
         unapplied = UnappliedMembershipsAndMoves()
     elif applied > base and in_log:
-        # The state has the membership up to there, so fewer entries must be read. A state that the log does not lead to,
-        # as when log/ is an old copy, says nothing about this log.
+        # The state has the membership up to there, so fewer entries must be read. A state that the log does not lead
+        # to, as when log/ is an old copy, says nothing about this log.
         base, members = stored
     if unapplied is None:
         unapplied = UnappliedMembershipsAndMoves()
@@ -245,7 +248,8 @@ def _shape_and_members(
 
 
 def _term_boundaries(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
-    """Return the lowest known position, and the last one of each term. Terms never fall, so they are found by bisection."""
+    """Return the lowest known position, and the last one of each term. Terms never fall, so they are found by
+    bisection."""
 
     def term_at(index: int) -> int:
         if index == base.index:

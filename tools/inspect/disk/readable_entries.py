@@ -65,7 +65,8 @@ def readable_bounds(txn: ReadTxn) -> tuple[LogId, LogId] | None:
 
 
 def _first_readable(txn: ReadTxn, among: range) -> LogId | None:
-    # A damaged key can make the range huge. After `MAX_UNREADABLE_ENTRIES_IN_ROW` failures, the rest counts as unreadable.
+    # A damaged key can make the range huge. After `MAX_UNREADABLE_ENTRIES_IN_ROW` failures, the rest counts as
+    # unreadable.
     for index in among[:MAX_UNREADABLE_ENTRIES_IN_ROW]:
         with suppress(StoreError):
             for entry in read_entries(txn, index, index):

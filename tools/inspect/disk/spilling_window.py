@@ -100,7 +100,8 @@ class SpillingWindow(UndoWindow):
 
 
 def _temp_table_name(table: str) -> str:
-    """Name the temporary table for changes to `table`. It differs, because the temporary database needs its own "meta"."""
+    """Name the temporary table for changes to `table`. It differs, because the temporary database needs its own
+    "meta"."""
     return f"changed_{table}"
 
 
@@ -127,7 +128,8 @@ class _ChangesOnDisk:
 class _OverlayTxn:
     """Two transactions read as one: a row that is written or deleted in `changes` hides that in `state`.
 
-    `tables` are those of `state`. It has only `get` and `scan`, because its only user, an `Overlay`, calls nothing else.
+    `tables` are those of `state`. It has only `get` and `scan`, because its only user, an `Overlay`, calls nothing
+    else.
     """
 
     def __init__(self, changes: ReadTxn, state: ReadTxn, tables: Sequence[str]) -> None:

@@ -222,8 +222,8 @@ def open_overlay_replayer(view: PeerView, *, to_the_end: bool = False) -> Iterat
 def log_continues_state(log: ReadTxn, applied: LogId) -> bool:
     """Return whether the log continues the state at `applied`.
 
-    It does not while a snapshot is being installed: the old entries are removed at the end of that. Raises `CorruptLog` if
-    the log contradicts the state.
+    It does not while a snapshot is being installed: the old entries are removed at the end of that. Raises `CorruptLog`
+    if the log contradicts the state.
     """
     base, _ = read_base(log)
     entry = next(read_entries(log, applied.index, applied.index), None)
@@ -273,8 +273,8 @@ def open_state_view(
 ) -> Iterator[StateView]:
     """Open the stored state, or with `through_log` the state as of the durable commit.
 
-    The index `committed` counts instead if it is greater. Keep the block short: see `OpenPeer.view`, which also explains
-    `shards`. Raises `StoreError`, `ShardsUnknown`, and `NothingToRead` for the log of a kvsrv.
+    The index `committed` counts instead if it is greater. Keep the block short: see `OpenPeer.view`, which also
+    explains `shards`. Raises `StoreError`, `ShardsUnknown`, and `NothingToRead` for the log of a kvsrv.
     """
     if through_log:
         _ = peer.log  # raises for a kvsrv
@@ -349,8 +349,8 @@ def key_row_for_typed_key(state_view: StateView, key: bytes, in_hex: bool) -> Ro
 def key_row(state_view: StateView, key: bytes, in_hex: bool) -> Row:
     """Return a key with its shard, version and value.
 
-    If it is not there, `found` is false, the version 0 and the value null. The shard is null if the number of shards is not
-    known.
+    If it is not there, `found` is false, the version 0 and the value null. The shard is null if the number of shards is
+    not known.
     """
     shard = shard_of(key, state_view.machine.shard_count(state_view.txn))
     record = state_view.machine.record(state_view.txn, shard)
@@ -381,9 +381,9 @@ def scan_rows(
 ) -> Iterator[Row]:
     """Yield the keys with `prefix` and start <= key < stop (all in hex) of all shards, or of one, in order of the keys.
 
-    There are at most `limit`. The last object is {shown, next}: `next` is the first key that the limit left out, in hex, or
-    null. It also has `unreadable` if damaged rows were left out. Without `in_hex`, binary keys may be given as they are
-    shown.
+    There are at most `limit`. The last object is {shown, next}: `next` is the first key that the limit left out, in
+    hex, or null. It also has `unreadable` if damaged rows were left out. Without `in_hex`, binary keys may be given as
+    they are shown.
     """
     if not in_hex:
         prefix, start, stop = (

@@ -25,8 +25,8 @@ _SPECIAL_AUTHOR_NAMES = {
 def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] | None = None) -> str:
     """Name the author of an operation of the log in this peer's directory.
 
-    The result is "token shop", "the operator", "a peer", "the leader itself", "a caller without a token", or "unknown" for
-    an entry below level 3.
+    The result is "token shop", "the operator", "a peer", "the leader itself", "a caller without a token", or "unknown"
+    for an entry below level 3.
 
     The names are from the peer's last list of tokens, and from `earlier`, which has older ones by their id in hex. A
     token that is in neither, because it was withdrawn, is shown by its id.

@@ -80,7 +80,8 @@ class UndoWindow:
                 yield self._stash_piece(record._replace(frames=[frame for frame in record.frames if frame[0] in kinds]))
 
     def _stash_piece(self, record: FlushUndoRecord) -> FlushUndoRecord:
-        """Return the form in which a piece is kept until `_load_piece` needs its frames. `SpillingWindow` overrides both."""
+        """Return the form in which a piece is kept until `_load_piece` needs its frames. `SpillingWindow` overrides
+        both."""
         return record
 
     def _load_piece(self, record: FlushUndoRecord) -> FlushUndoRecord:

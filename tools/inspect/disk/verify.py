@@ -263,13 +263,14 @@ def _describe_damaged_record(kind: str, table: str, record: bytes) -> str:
 def _check_log(
     log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: ComparisonDataWanted
 ) -> UnappliedMembershipsAndMoves | None:
-    """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not read."""
+    """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not
+    read."""
     read_start_count(log)  # raises if the record is damaged
     _check_journal(log, report)
     applied, _, _ = read_applied(meta)
     intent = read_snapshot_install_intent(log)
-    # An intent names a snapshot whose installation has begun. If the state is already the snapshot's, the log is still the
-    # old one, so they cannot be compared.
+    # An intent names a snapshot whose installation has begun. If the state is already the snapshot's, the log is still
+    # the old one, so they cannot be compared.
     if intent is not None and intent[0] == applied:
         report.add(
             "crash", [f"a snapshot at {format_position(applied)} is not installed completely: the next start does it"]
@@ -309,8 +310,8 @@ def _check_log(
         # The facts need the memberships and moves that the stored state does not have yet.
         if index > applied.index:
             unapplied.add_entry(entry)
-        # A revoke takes a shard even from a group that serves it, so writes may be lost. Searching the bytes first saves
-        # decoding most entries.
+        # A revoke takes a shard even from a group that serves it, so writes may be lost. Searching the bytes first
+        # saves decoding most entries.
         if REVOKE_COMMAND_PREFIX in entry.data and _revokes_a_shard(entry):
             report.revokes = True
     else:  # after a break, `last` is not the end of the log
@@ -395,8 +396,8 @@ def _state_log_mismatch(
     """Yield a problem if the log does not continue the state."""
     # The state is empty, and the entries that would rebuild it are compacted.
     if applied == ZERO_LOG_ID != base:
-        # A peer empties a damaged state/ on purpose, and waits for its leader's snapshot. If it was stopped meanwhile, it
-        # needs no help, which is what the kind "crash" means.
+        # A peer empties a damaged state/ on purpose, and waits for its leader's snapshot. If it was stopped meanwhile,
+        # it needs no help, which is what the kind "crash" means.
         yield "crash", EMPTY_STATE_FINDING_TEXT
     elif applied.index < base.index:
         text = f"applied {format_position(applied)} is before the log's base {format_position(base)}"

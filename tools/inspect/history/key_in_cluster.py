@@ -216,7 +216,8 @@ def _version_after(operation: Row) -> int | None:
 
 
 def _drop_repeated_expiries(operations: Iterable[Row]) -> Iterator[Row]:
-    """Drop repeated expiries. An expired key may still be copied with its shard, and the next group finds it expired too."""
+    """Drop repeated expiries. An expired key may still be copied with its shard, and the next group finds it expired
+    too."""
     expired = False
     for row in operations:
         if not (expired and row["command"] == "expire"):
@@ -266,7 +267,8 @@ def _query_replicas(
             errors.append(error)
             continue
         answers[place] = answer
-        # The first answer is that of the most up-to-date log. But after a rollback, only another may have had the shard.
+        # The first answer is that of the most up-to-date log. But after a rollback, only another may have had the
+        # shard.
         never_had_it = len(answers) == 1 and not _has_had_the_shard(answer)
         if never_had_it and not disks.may_have_had_shard(history.gid, answer.head["shard"]):
             break
@@ -297,8 +299,8 @@ def _merge_replicas(
 ) -> KeyHistory:
     """Merge the key histories `by_place` of one group's peers into one history."""
     answers = list(by_place.values())
-    # A current peer has all that was stored when the command began, and all that another one has compacted since. Running
-    # peers go on, so by what is stored now, the last one read would be the only current one.
+    # A current peer has all that was stored when the command began, and all that another one has compacted since.
+    # Running peers go on, so by what is stored now, the last one read would be the only current one.
     stored = max(max(heads[place].applied.index, answer.head["first"] - 1) for place, answer in by_place.items())
     operations = history.join((row for answer in answers for row in answer.operations), _operation_id, _certainty_rank)
     limits = _group_caveats(answers, stored)

@@ -15,8 +15,8 @@ MASS_DELETE_MIN_KEYS = 100
 
 @dataclass(frozen=True)
 class MassWrite:
-    """A mass delete or load, as `inspect history --json` shows it. `client` and the keys' common `prefix` are in hex. `whole`
-    means that the disks show that it did not begin earlier."""
+    """A mass delete or load, as `inspect history --json` shows it. `client` and the keys' common `prefix` are in hex.
+    `whole` means that the disks show that it did not begin earlier."""
 
     kind: str
     client: str

@@ -150,7 +150,8 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
 
 
 def _related_runs(anchors: Sequence[WriteRun], ranges: set[bytes], runs: Sequence[WriteRun]) -> list[WriteRun]:
-    """Return the runs that destroyed values at about the time of the `anchors`: in their `ranges`, or by their clients."""
+    """Return the runs that destroyed values at about the time of the `anchors`: in their `ranges`, or by their
+    clients."""
     senders = set(map(_sender, anchors))
     candidates = [
         run

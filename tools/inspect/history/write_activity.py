@@ -25,8 +25,8 @@ class BulkRequests(NamedTuple):
 
 
 class TimeBucket(NamedTuple):
-    """The numbers of keys that requests wrote and deleted in the `TIME_BUCKET_MS` from `time_ms` on. They count the keys
-    named, whatever the outcome. `last` is the index of the bucket's last entry."""
+    """The numbers of keys that requests wrote and deleted in the `TIME_BUCKET_MS` from `time_ms` on. They count the
+    keys named, whatever the outcome. `last` is the index of the bucket's last entry."""
 
     time_ms: int
     last: int

@@ -394,7 +394,8 @@ def _group_into_runs(writes: Iterable[LoggedWrite], observer: WriteObserver | No
 def _absorb_puts_into_loads(
     singles: Iterable[LoggedWrite], runs: Iterable[WriteRun], observer: WriteObserver | None
 ) -> Iterator[LoggedWrite]:
-    """Add each single put within `PUT_NEAR_LOAD_MS` of a load of its client to that load, and yield all other writes."""
+    """Add each single put within `PUT_NEAR_LOAD_MS` of a load of its client to that load, and yield all other
+    writes."""
     loads: dict[tuple[Writer, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":

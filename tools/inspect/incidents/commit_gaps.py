@@ -153,7 +153,8 @@ def _earliest_outage_start(group: GroupJournals, number: int) -> float:
     for paused_ms, resumed_ms in reversed(list(_pauses(term))):
         if led_ms - resumed_ms < MAX_LEADER_LOSS_DETECTION_MS:  # it had no time to notice that it was alone
             led_ms = min(led_ms, paused_ms)
-    # A leader outlives its majority by at most `MAX_LEADER_LOSS_DETECTION_MS`. One that led for less may never have had one.
+    # A leader outlives its majority by at most `MAX_LEADER_LOSS_DETECTION_MS`. One that led for less may never have had
+    # one.
     served_ms = led_ms - MAX_LEADER_LOSS_DETECTION_MS
     if served_ms < min((time_ms for _, time_ms in term.votes), default=0):
         served_ms = 0

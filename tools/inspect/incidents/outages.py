@@ -143,7 +143,8 @@ def _names(runs: Iterable[PeerRun]) -> tuple[str, ...]:
 
 
 def _crashes_began_ms(group: GroupJournals, gap: CommitGap, down: Sequence[PeerRun]) -> int | None:
-    """Return the earliest time at which crashes can have begun this outage, if they took the leader and its majority."""
+    """Return the earliest time at which crashes can have begun this outage, if they took the leader and its
+    majority."""
     if (
         gap.last_seen_ms == inf
         or _count_peers(down) < group.blocking_voters

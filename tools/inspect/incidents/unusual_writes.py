@@ -1,8 +1,8 @@
 """Find the deletes and overwriting loads that stand out from their client's usual work.
 
 The counts of requests give *bursts*: a writer's deletes, or its batches of puts, up to a pause. A large burst is a
-*suspect*, unless it is a steady load, and so is a spike within a burst. Only suspects are replayed, to see what they have
-destroyed. Steady deletes may be a queue that is busy all day, so a long burst of them is first judged by a sample.
+*suspect*, unless it is a steady load, and so is a spike within a burst. Only suspects are replayed, to see what they
+have destroyed. Steady deletes may be a queue that is busy all day, so a long burst of them is first judged by a sample.
 """
 
 from __future__ import annotations

@@ -16,7 +16,8 @@ A *segment* is a period in which a group held the shard, and for which one disk 
 written a key, in an entry before the segment that cannot be replayed. The count of changes *jumps* at a recovery or a
 cancelled move.
 
-**The rule**: "lost" and "not written since" are reported only with a proof. Everything else is `LOSS_UNPROVEN` or "unknown".
+**The rule**: "lost" and "not written since" are reported only with a proof. Everything else is `LOSS_UNPROVEN` or
+"unknown".
 """
 
 from __future__ import annotations
@@ -180,8 +181,8 @@ def _newest_possible_write_matches(hints: Sequence[PossibleWrite], key_state: Ke
 
 
 class Branch:
-    """A history segment compared with the mainline `mainline`: the point at which the two fork, and the keys lost since.
-    `origin` is given if the segment's group was given up.
+    """A history segment compared with the mainline `mainline`: the point at which the two fork, and the keys lost
+    since. `origin` is given if the segment's group was given up.
 
     On the segment's side, `cut` is the last step that is not known to be off the mainline, or -1 if even its beginning
     is off. `_after` is the exact index of the fork point in its log. On the mainline, `_place` is the fork point or the
@@ -342,7 +343,8 @@ class Branch:
             return key_state
         since_parting = self._possible_writes(key)
         hints = since_parting or self._database.possible_writes(self.segment, key, 0)
-        # A hint may be a write that failed. It counts if it has this very value, or if no other can have written the key.
+        # A hint may be a write that failed. It counts if it has this very value, or if no other can have written the
+        # key.
         is_known = _newest_possible_write_matches(hints, key_state) or (
             since_parting is not None and len(since_parting) == 1
         )
@@ -386,7 +388,8 @@ class Branch:
             # Equal states prove nothing if each side may have got there by a write of its own.
             # That takes a hint: if missing entries were enough, every unchanged key would be in doubt.
             both_may_have_written = hints and not self._is_untouched(key)
-            # If the cluster lacks the key now, nothing is lost: both sides lack it, or it had this value and removed it.
+            # If the cluster lacks the key now, nothing is lost: both sides lack it, or it had this value and removed
+            # it.
             return None if both_may_have_written and self.mainline.current_state(key).value is not None else False
         return self._is_difference_a_loss(key, ours, theirs, hints)
 

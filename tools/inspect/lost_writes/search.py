@@ -72,7 +72,8 @@ class LostWrite:
     time_ms: int | None
     """When it was written, in ms since 1970. None if only a snapshot has the write."""
     written_since: KeyRewrittenSinceLoss
-    """Whether the cluster has written or deleted the key since the histories parted: ``"yes"``, ``"no"`` or ``"unknown"``."""
+    """Whether the cluster has written or deleted the key since the histories parted:
+    ``"yes"``, ``"no"`` or ``"unknown"``."""
     current_value: bytes | None
     """What the cluster has instead. None if the key is missing."""
     current_version: int
@@ -321,9 +322,9 @@ class _LostWriteSearch:
         if (proved := self._is_prefix_of(log.disk, side, through)) is not None:
             return proved
 
-        # A peer that has left or lagged for long shares no entries. Its writes can be lost only if members were put back
-        # to older disks. The journals of a majority can rule that out. One journal cannot: that member may have been cut
-        # off, and never have had the writes.
+        # A peer that has left or lagged for long shares no entries. Its writes can be lost only if members were put
+        # back to older disks. The journals of a majority can rule that out. One journal cannot: that member may have
+        # been cut off, and never have had the writes.
         peer, incarnation = log.shape.peer, log.shape.incarnation
         has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
         group = self.members.groups[_gid(side)]
@@ -429,7 +430,8 @@ class _LostWriteSearch:
             # Spans are noted for all shards, also for those that are not suspect, and so have no segments to judge by.
             went_back = bool(segments) and all(segment.end.num < span.num for segment in of_cluster)
             recovered = any(count > counter_base_of_config(span.num) for count in self._recovery_counts(span.shard))
-            # The move may be in a history that its group has lost. A retired group has no side, so it is never in `past`.
+            # The move may be in a history that its group has lost. A retired group has no side, so it is never in
+            # `past`.
             is_off = span.disk.place not in self.past and span.gid not in self.retired
             # A revoked copy was deleted without handing its writes on.
             if span.revoked or went_back or recovered or is_off:
@@ -484,7 +486,8 @@ class _LostWriteSearch:
         if owner is None:
             return all(map(self._has_ended_empty, segments))  # then there was nothing to lose
         # These copies came by the move for which the owner froze the shard, or later. `committed` counts their
-        # committed changes, and is -1 if not even their beginning is committed. Without any, they equal the frozen copy.
+        # committed changes, and is -1 if not even their beginning is committed. Without any, they equal the frozen
+        # copy.
         successors = (segment for segment in segments if segment.end.brought_by >= owner.end.num)
         if owner.end.frozen and any(segment.committed > 0 for segment in successors):
             return False  # it has gone on at a group that is lost, and a recovery may still take it from there

@@ -48,10 +48,12 @@ class Configuration:
     `source` says where it was found: "log" for the controllers' log, or "history" for their stored state. In the second
     case the two times are when the change began, and when the last shard had moved.
 
-    `finished` says that it is or was in force. `cancelled` says why the change was cancelled, or is "" if it was not, and
-    `cancelled_ms` says when. `stayed` lists the shards that a cancelled change did not move, as far as that is known.
+    `finished` says that it is or was in force. `cancelled` says why the change was cancelled, or is "" if it was not,
+    and `cancelled_ms` says when. `stayed` lists the shards that a cancelled change did not move, as far as that is
+    known.
 
-    `repair` is "rebuild" or "recovery" if the configuration comes from such a repair, and `note` then says what was done.
+    `repair` is "rebuild" or "recovery" if the configuration comes from such a repair, and `note` then says what was
+    done.
     """
 
     num: int
@@ -83,7 +85,8 @@ def config_record_of(config: ShardConfig, record: str, **more: Any) -> ConfigRec
 def configuration_from_record(record: ConfigRecord, committed: bool = True) -> Configuration:
     """Create a `Configuration` from a single record.
 
-    The caller fills in what the record does not say, such as the moves. `committed` says that it is certainly committed.
+    The caller fills in what the record does not say, such as the moves. `committed` says that it is certainly
+    committed.
     """
     posted_ms, groups, shards = record.begun_ms or None, record.groups, record.shards
     return Configuration(record.num, posted_ms, None, record.request, None, None, "history", committed, groups, shards)
@@ -97,5 +100,6 @@ def shard_config_of(config: Configuration) -> ShardConfig:
 
 
 def shard_config_from_peer_info(info: Row | None) -> ShardConfig | None:
-    """Return the configuration in the field `config` or `config_committed` of `inspect info`, or None if it has none."""
+    """Return the configuration in the field `config` or `config_committed` of `inspect info`, or None if it has
+    none."""
     return ShardConfig.from_json(info["json"]) if info and info.get("json") else None

@@ -113,7 +113,8 @@ class DiskFacts:
     last_learners: tuple[tuple[int, int], ...] | None = None
     """The learners at the end of its log. None in the answer of an older peer."""
     members_at: int | None = None
-    """The index of its last change of members; 0 if that is in the stored state. None in the answer of an older peer."""
+    """The index of its last change of members; 0 if that is in the stored state. None in the answer of an older
+    peer."""
     leaders: tuple[tuple[int, int], ...] = ()
     journal: tuple[JournalLine, ...] = ()
     applied: LogId | None = None

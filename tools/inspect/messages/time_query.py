@@ -61,8 +61,8 @@ class DiskEnd:
 
 @dataclass(frozen=True)
 class ControllerStateAtTime:
-    """The configuration at the time asked for (`num`, `owners`). The rest is as of the end of a controller's log: the highest
-    configuration number, the size of each group, and the record `tokens` in hex."""
+    """The configuration at the time asked for (`num`, `owners`). The rest is as of the end of a controller's log: the
+    highest configuration number, the size of each group, and the record `tokens` in hex."""
 
     num: int = 0
     owners: tuple[int, ...] = ()
@@ -75,8 +75,9 @@ class ControllerStateAtTime:
 
 
 class ShardAtTime(NamedTuple):
-    """A shard's record in group `gid`. `arrived` is the change that brought it, and `target` the group it was frozen for.
-    Its own clock showed `time_ms` at `wall_ms`. Its rows are between the offsets `start` and `end` of the row file."""
+    """A shard's record in group `gid`. `arrived` is the change that brought it, and `target` the group it was frozen
+    for. Its own clock showed `time_ms` at `wall_ms`. Its rows are between the offsets `start` and `end` of the row
+    file."""
 
     shard: int
     gid: int = 0

@@ -1,7 +1,7 @@
 """The keys of a cluster at a point in time, from its peers' directories or from a backup.
 
-Groups are read one after another into a temporary file. So memory holds at most one peer's window, a slow consumer pins no
-pages of a running peer, and nothing is shown before every shard has been found.
+Groups are read one after another into a temporary file. So memory holds at most one peer's window, a slow consumer pins
+no pages of a running peer, and nothing is shown before every shard has been found.
 """
 
 from __future__ import annotations
@@ -203,7 +203,8 @@ class _ClusterQuery:
         return ControllerStateAtTime()
 
     def read(self, file: IO[bytes]) -> ClusterAt:
-        """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is missing."""
+        """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is
+        missing."""
         wanted = _wanted_shards(self._query.keys, self._query.shards)
         self._read_groups(wanted)
         chosen = {shard: authoritative_copy(shard, self._groups, self._controllers) for shard in wanted}
@@ -335,8 +336,8 @@ class _ClusterQuery:
         is known."""
         # A group has `earliest_ms` only if the time lies before its window.
         window_starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
-        # There are first owners only if the time lies before the oldest configuration. Their times are known only if all
-        # of them were given.
+        # There are first owners only if the time lies before the oldest configuration. Their times are known only if
+        # all of them were given.
         first_owners = {gid for shard, gid in enumerate(self._controllers.first_owners) if shard in shards}
         if first_owners and first_owners <= self._groups.keys():
             # A group that got the shards later does not limit a time before the first configuration.
@@ -358,7 +359,8 @@ class _ClusterQuery:
         return [times[shard] for shard in shards] if times.keys() >= set(shards) else []
 
     def _backup_header(self, missing: frozenset[int], end_ms: int) -> Header:
-        """Build a backup's header. Its tokens, and the number that gives a restore its floor, are as of the disks' end."""
+        """Build a backup's header. Its tokens, and the number that gives a restore its floor, are as of the disks'
+        end."""
         disks, controllers = list(self._disks.values()), self._controllers
         # Without controllers, only the given groups show the sizes.
         sizes = controllers.sizes or [len(group.voters) for group in self._groups.values()]

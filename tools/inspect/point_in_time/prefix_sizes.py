@@ -37,7 +37,8 @@ class SizeSummary:
 
 
 def prefix_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int) -> SizeSummary:
-    """Add up (key, length of its value) by the part that follows `prefix`. The rows must be in the order of their keys."""
+    """Add up (key, length of its value) by the part that follows `prefix`. The rows must be in the order of their
+    keys."""
     total = SizeSummary()
 
     def part_of(row: tuple[bytes, int]) -> tuple[bytes, str]:

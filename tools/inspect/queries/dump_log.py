@@ -170,7 +170,8 @@ class EntryFilter:
             return False
         if self.prefix is not None and not any(key.startswith(self._prefixes) for key in keys):
             return False
-        # All keys of a transaction are in one shard. `style.shards` is None for the controllers, whose keys are in none.
+        # All keys of a transaction are in one shard. `style.shards` is None for the controllers, whose keys are in
+        # none.
         return self.shard is None or (style.shards is not None and shard_of(command.key, style.shards) == self.shard)
 
 

@@ -188,8 +188,8 @@ def _entry_rows(
             run["from_ms"] = run["from_ms"] or entry.time_ms
             run["to_ms"] = entry.time_ms
         for event in events_of(entry, controller=decodes_records):
-            # A copy takes many steps, and only its beginning is of interest: the first rows in the new group, or the first
-            # note in the old one. A probe is a chunk without rows, or a later page of a live copy.
+            # A copy takes many steps, and only its beginning is of interest: the first rows in the new group, or the
+            # first note in the old one. A probe is a chunk without rows, or a later page of a live copy.
             if isinstance(event, Move) and event.step in COPY_ONLY_MOVE_STEPS:
                 if event.step == PROBE_MOVE_STEP or (event.shard, event.num) in begun_copies:
                     continue

@@ -222,7 +222,8 @@ def _open(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> 
 
 
 def _log_inodes(directory: Path) -> list[int]:
-    """Return the inodes of the log's files, which change when the peer shrinks it. The list is empty while one is missing."""
+    """Return the inodes of the log's files, which change when the peer shrinks it. The list is empty while one is
+    missing."""
     try:
         return [(directory / "log" / name).stat().st_ino for name in (DATA_FILE, LOCK_FILE)]
     except OSError:

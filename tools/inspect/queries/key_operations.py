@@ -132,7 +132,8 @@ def _history(
         shard = tracker.shard if one_shard else None
         past = FullReplay(peer, shards, None if export is None else Path(export), skips=skips, shard=shard)
         rows: list[Row] = []
-        # A gap between exports is found only on the way. Stopping early would hide it, and `replays_from` would be wrong.
+        # A gap between exports is found only on the way. Stopping early would hide it, and `replays_from` would be
+        # wrong.
         if kept_exports(directory):
             known_from = None
         last_replayed = 0
@@ -284,8 +285,8 @@ class _KeyTracker:
             rows = []
             if self._touches(command):
                 outcome = apply(player, operation, command).outcome()
-                # A client's command is always shown. Any other, such as a repeated step of a move, only if it has changed
-                # something or was refused.
+                # A client's command is always shown. Any other, such as a repeated step of a move, only if it has
+                # changed something or was refused.
                 is_idle_step = not isinstance(command, KeyCommand) and outcome["effect"] == "none"
                 if not is_idle_step or outcome["code"] != "OK":
                     rows.append(
@@ -297,8 +298,8 @@ class _KeyTracker:
                 replay.apply_operation(operation, command)
             # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire. 0 means never.
             if before is not None and 0 < before.expires_ms <= player.record(self.shard).time_ms:
-                # A copied key is served only from its install on, so its expiry is shown after that. Any other operation
-                # finds it already expired.
+                # A copied key is served only from its install on, so its expiry is shown after that. Any other
+                # operation finds it already expired.
                 rows.insert(len(rows) if isinstance(command, Install) else 0, self._expiry_row(entry, number))
             yield from rows
         player.flush()
@@ -330,7 +331,8 @@ class _KeyTracker:
                 return any(name == CHUNK_ROW_PREFIX + self.key for part in parts for name, _ in decode_entries(part))
             except CodecError:  # nothing shows that it has the key
                 return False
-        # `replay_entry` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores nothing.
+        # `replay_entry` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores
+        # nothing.
         return not isinstance(command, Expire | Note)
 
     def _txn_write_details(

@@ -229,8 +229,8 @@ class _OpenSegments:
                         by = token_name(operation.token, self._directory)
                         point = _checkpoint_row(player, record)
                         yield {"shard": shard, "point": point, "rows": rows, "time_ms": entry.time_ms, "by": by}
-                    # A delete may have found no key only because its put was lost. `inspect lost` then cannot say that the
-                    # key should exist.
+                    # A delete may have found no key only because its put was lost. `inspect lost` then cannot say that
+                    # the key should exist.
                     if spared := _possibly_deleted_keys(command) - {row[0] for row in rows}:
                         yield {"shard": shard, "spared": sorted(spared)}
         player.flush()

@@ -249,8 +249,8 @@ def _replay_from_start(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Replay
                 log = stack.enter_context(closing(LmdbEngine.open_readonly(folder / "log", LOG_TABLES)))
                 logs.insert(0, (log, min(to, here.base.index)))
                 joint = next(readable_entries(log, here.base.index, here.base.index), None)
-                # Another term at the base means another history. If the entry is unreadable, `_apply_log_through` reports it
-                # when it gets there.
+                # Another term at the base means another history. If the entry is unreadable, `_apply_log_through`
+                # reports it when it gets there.
                 if isinstance(joint, Entry) and joint.id != here.base:
                     raise CorruptLog(
                         f"the log continues {format_position(here.base)}, but {text} leads to {format_position(joint.id)}"

@@ -152,11 +152,12 @@ def _count_entry(
 def _replay_start_index(window: UndoWindow, after: int, around: tuple[int, int] | None) -> int:
     """Return the index of the state from which the replay can begin.
 
-    That is a state from no later than the first time in `around`, if that is given and there is such a state. Otherwise it
-    is the index `after`, if that is not 0 and the history reaches back so far, or else the index of the earliest state.
-    History older than necessary is not read.
+    That is a state from no later than the first time in `around`, if that is given and there is such a state. Otherwise
+    it is the index `after`, if that is not 0 and the history reaches back so far, or else the index of the earliest
+    state. History older than necessary is not read.
     """
-    # If no state is old enough, `checkpoint_for_time` and `checkpoint_for_index` give the earliest one. Time 0 means unknown.
+    # If no state is old enough, `checkpoint_for_time` and `checkpoint_for_index` give the earliest one. Time 0 means
+    # unknown.
     if around and 0 < (found := window.checkpoint_for_time(around[0])).time_ms <= around[0]:
         return found.at.index
     # For 0, `checkpoint_for_index` would read all of the recent past. `first` does not if the log is complete.

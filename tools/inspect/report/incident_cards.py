@@ -162,7 +162,8 @@ class CardBuilder:
         crashes = CrashesWithContext(self.events)
         damaged = {name for one in incidents if one.finding == "damaged" for name in one.peers}
         for event in crashes.events:
-            # The verdict may have no journal of a damaged disk, and then cannot name it among those that ended together.
+            # The verdict may have no journal of a damaged disk, and then cannot name it among those that ended
+            # together.
             is_unread = event.peer in damaged and not event.until_ms and not event.likely_until_ms
             if not any((is_unread or event.peer in one.peers) and _overlaps(event, one) for one in incidents):
                 back = "" if event.until_ms or not event.is_interval else ", and its disk was not started again"

@@ -80,7 +80,8 @@ def _peer_events(trace: PeerTrace, group: GroupHistory) -> list[HostEvent]:
 
 
 def _add_election_edges(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
-    """Add the edges of a group's elections: from candidate to vote, from vote to leader, and from leader to follower."""
+    """Add the edges of a group's elections: from candidate to vote, from vote to leader, and from leader to
+    follower."""
     first: dict[tuple[str, str, int], HostEvent] = {}
     for trace in group:
         for node in hosts[trace.name]:

@@ -267,8 +267,8 @@ def _charted_events(events: Sequence[Event]) -> Iterator[Event]:
     for event in events:
         # If the term's election is unknown, the event keeps its own peer.
         election = elections.get((event.gid, event.term), event)
-        # Only events from a journal have a `boot`. An election's entry has no time, so it is drawn at `sort_time()`: the time
-        # by which it is sorted, or 0 if there is none.
+        # Only events from a journal have a `boot`. An election's entry has no time, so it is drawn at `sort_time()`:
+        # the time by which it is sorted, or 0 if there is none.
         if event.kind == "leader" and not event.boot and event.sort_time():
             # No journal has this election, only an entry. The leadership lasted at most until the next one.
             successors = (

@@ -52,7 +52,8 @@ def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
     # Only damage in past/ gets here. Anything else that is unreadable makes the result partial or faulty.
     if "unreadable" in kinds:
         return "Fine: the logs and states that were read show no loss. Some of the recent past is unreadable."
-    # Not everything was seen: the cluster's directory has further folders with peers, or a peer's log of events is missing.
+    # Not everything was seen: the cluster's directory has further folders with peers, or a peer's log of events is
+    # missing.
     if "not-read" in kinds or "no-log" in kinds:
         return "Fine: the disks that were read show no loss."
     return "Fine: everything was seen and checked, and the disks show no loss."

@@ -97,7 +97,8 @@ def _run_events(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator
     elections = election_reasons(run, disk.peer)
     is_candidate = False
     resumed_ms = -IMMEDIATE_STEP_DOWN_MS  # no pause yet
-    # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one counts.
+    # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one
+    # counts.
     superseded = [line for line in run if parse_line_numbers(line["name"], CAUGHT_UP)][:-1]
     for number, line in enumerate(run):
         name = line["name"]
@@ -130,8 +131,8 @@ def _run_events(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator
 
 
 def _belongs_to_another_event(name: str) -> bool:
-    # "alive", `PEER_UNREACHABLE` and the last heartbeat or answer date a crash. `REASON_ONLY_JOURNAL_LINES` lines give the
-    # cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an installed
+    # "alive", `PEER_UNREACHABLE` and the last heartbeat or answer date a crash. `REASON_ONLY_JOURNAL_LINES` lines give
+    # the cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an installed
     # snapshot. `LEADERLESS` repeats what the requests for votes show.
     if (
         name in ("alive", PEER_UNREACHABLE, LEADERLESS)

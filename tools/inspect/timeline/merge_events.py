@@ -303,10 +303,12 @@ def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, i
             name, term, time_ms = note["name"], note["term"], note["time_ms"]
             # If no journal has the election, the line is compared with itself, which shows no difference.
             leader, led_ms = won.get(term, (trace.name, time_ms))
-            # A peer follows a leader only after its election. A line without a `peer` is a step-down, and proves nothing.
+            # A peer follows a leader only after its election. A line without a `peer` is a step-down, and proves
+            # nothing.
             if name == "follow" and note["peer"] is not None:
                 yield leader, trace.name, led_ms - time_ms, led_ms, term
-            # A vote comes before the win, unless the others were a majority without it. So only a much later one is proof.
+            # A vote comes before the win, unless the others were a majority without it. So only a much later one is
+            # proof.
             elif name == "vote":
                 yield trace.name, leader, time_ms - led_ms - MAX_LATE_VOTE_MS, time_ms, term
         for run, later in pairwise(trace.runs):  # a leader has the entries of earlier terms before it is elected
@@ -332,7 +334,8 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
         is_in_a_journal = isinstance(entry, Elected) and entry.term in led
         if (kind, text) in shown or is_in_a_journal:
             continue
-        # A group can return to earlier members. The other texts name their change, term or epoch, so a second is a repeat.
+        # A group can return to earlier members. The other texts name their change, term or epoch, so a second is a
+        # repeat.
         if not isinstance(entry, MembersChanged):
             shown.add((kind, text))
         leader = leaders.get(entry.term)
@@ -484,7 +487,8 @@ CANCEL_REASON_TEXTS = {
     "accept_loss": "by an operator, who accepts that writes are lost",
     "silence": "a group did not accept its new shards, or has lost its old ones",
 }
-"""The description of each reason for cancelling a configuration change, keyed by the names in `config_store.CancelMode`."""
+"""The description of each reason for cancelling a configuration change, keyed by the names in
+`config_store.CancelMode`."""
 
 
 def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
@@ -575,7 +579,8 @@ def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[
 def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
     """Mark the configurations that a rebuild, a recovery or a restore has made."""
     records = [entry for entry, _ in controllers.entry_events if isinstance(entry, Repaired)]
-    # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never posted.
+    # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never
+    # posted.
     latest = max(records, key=lambda record: (record.term, record.index), default=Repaired([]))
     for kind, num, text in latest.made:
         if num in configs:  # a repair is recorded before its change is posted
@@ -637,8 +642,8 @@ def _add_posted_config(record: ConfigRecord, configs: dict[int, Configuration], 
     """Update `configs` for a write of the record `next`, which either posts a change or records a later step of it. The
     log may begin after the post."""
     config = configs.setdefault(record.num, configuration_from_record(record, committed))
-    # `next` is written again to allow installs, and to cancel the change. A repair may allow installs in its post already,
-    # which then passes for a later step: the time of its post comes from the record, and not from the entry.
+    # `next` is written again to allow installs, and to cancel the change. A repair may allow installs in its post
+    # already, which then passes for a later step: the time of its post comes from the record, and not from the entry.
     is_post = not record.installs and not record.cancelled
     # Two requests may post one number, and the first counts. The source is "log" once its post was seen here.
     lost_its_race = config.request != record.request

@@ -35,8 +35,8 @@ class KeyWrite(NamedTuple):
     to mean the write's token. `committed` is false unless the disks prove that the write is committed.
 
     `arrived` is the number of the configuration that brought the shard to group `gid`. `remains` is false if the write
-    deleted the key. `old` is a row id for `KeyWriteCollector.old_row`, or None if the key was missing or the write is neither
-    chosen nor a stray.
+    deleted the key. `old` is a row id for `KeyWriteCollector.old_row`, or None if the key was missing or the write is
+    neither chosen nor a stray.
     """
 
     run: WriteRun

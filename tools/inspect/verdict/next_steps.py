@@ -133,8 +133,9 @@ def _are_unstarted_controllers(incarnations: Sequence[int], ours: DisksWithOwner
     # A new peer makes entry 1 itself. Any further entry is from a leader.
     # A lower incarnation is that of a controller from before the renewal.
     elected = any(shape and shape.last.index > 1 and shape.incarnation >= min(incarnations) for shape in shapes)
-    # The file that names them may be an old copy. So a group that has seen a rebuild (an `epoch` above 0) is a sign too.
-    # But that may have been an earlier rebuild, so it does not count if the disks show that the controllers are down.
+    # The file that names them may be an old copy. So a group that has seen a rebuild (an `epoch` above 0) is a sign
+    # too. But that may have been an earlier rebuild, so it does not count if the disks show that the controllers are
+    # down.
     rebuilt = not are_down and any(disk.facts and disk.facts.epoch for disk, _ in ours)
     # The controllers of a new cluster are unstarted too. Only `ctrl renew` marks their incarnations.
     return all(map(is_renewed, incarnations)) and not elected and not rebuilt

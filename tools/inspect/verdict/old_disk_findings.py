@@ -76,8 +76,8 @@ def loss_accepting_actions(records: ControllerRecords | None, abandoned: Sequenc
 
 
 def accepted_loss(actions: Sequence[str], keys: LostKeyCount, *, over_network: bool) -> Finding:
-    """Return the note that the operator accepted a loss by the actions `actions`, with the number of lost keys if that is
-    known."""
+    """Return the note that the operator accepted a loss by the actions `actions`, with the number of lost keys if that
+    is known."""
     text = f"a loss was accepted by {join_words(actions) or 'giving up a copy of a shard'}: "
     if keys.total:
         holders = format_noun_with_numbers("group", keys.holders)

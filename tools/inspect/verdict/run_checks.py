@@ -98,8 +98,8 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     findings += _event_log_findings(inputs.disks, inputs.groups, inputs.event_logs, mismatches)
     findings += _stale_starts_of_duplicates(inputs)
 
-    # 3. Correct the advice of step 2, which looks at one peer at a time. Whether a group can still replace a peer depends
-    # on all its missing, damaged and rolled-back ones together.
+    # 3. Correct the advice of step 2, which looks at one peer at a time. Whether a group can still replace a peer
+    # depends on all its missing, damaged and rolled-back ones together.
     for group in inputs.groups:
         findings = revise_rollback_advice(group, findings)
 
@@ -285,8 +285,8 @@ def _last_unavailable_index(log: PeerLog) -> int:
     none."""
     if log.shape.first == RESTORED_GROUP_BASE:  # there never were entries before it
         return 0
-    # The entries up to `base` are compacted. `kept` is the range of those that the peer still has in its recent past, which
-    # is not compared over the network.
+    # The entries up to `base` are compacted. `kept` is the range of those that the peer still has in its recent past,
+    # which is not compared over the network.
     if not is_address(log.disk.place) and log.facts.kept:
         return 0 if log.facts.past_reaches_restore else log.facts.kept[0] - 1
     return log.facts.base

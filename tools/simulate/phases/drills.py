@@ -32,8 +32,8 @@ four, and two controllers may be working."""
 
 
 async def create_key(cluster: SimCluster, key: str) -> None:
-    """Write `CORRUPTIBLE_VALUE` to the new `key`, and retry until it is there. Where shards keep few sessions, an attempt may
-    end with `Maybe`."""
+    """Write `CORRUPTIBLE_VALUE` to the new `key`, and retry until it is there. Where shards keep few sessions, an
+    attempt may end with `Maybe`."""
     client = cluster.client()
     while not await has_key(cluster, key):
         with suppress(Maybe, VersionMismatch):

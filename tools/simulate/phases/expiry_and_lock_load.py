@@ -1,4 +1,5 @@
-"""The last phases of some worlds: everyday load without faults of peers. Many keys expire, or many clients want one lock.
+"""The last phases of some worlds: everyday load without faults of peers. Many keys expire, or many clients want one
+lock.
 
 Each has a cluster of its own, with healthy disks and a reliable network. So nothing but the load explains a wait.
 """

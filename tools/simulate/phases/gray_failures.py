@@ -1,6 +1,7 @@
 """The last phases of some worlds: drills with gray failures, in which links and disks work only in part.
 
-Each has a group of its own, with fast disks and a reliable network. So nothing else explains an election, a copy or a wait.
+Each has a group of its own, with fast disks and a reliable network. So nothing else explains an election, a copy or a
+wait.
 """
 
 from __future__ import annotations

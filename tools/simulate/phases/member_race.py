@@ -1,7 +1,8 @@
-"""A last phase of worlds with real peers: two operators add and remove the same member of a group, while its leaders crash.
+"""A last phase of worlds with real peers: two operators add and remove the same member of a group, while its leaders
+crash.
 
-They overlap, interrupt and repeat the real procedures, with equal and with different addresses. The check: each success has
-its effect unless a later one has undone it, no two disks get one incarnation, and no acknowledged write is lost.
+They overlap, interrupt and repeat the real procedures, with equal and with different addresses. The check: each success
+has its effect unless a later one has undone it, no two disks get one incarnation, and no acknowledged write is lost.
 """
 
 from __future__ import annotations

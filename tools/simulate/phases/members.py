@@ -61,8 +61,8 @@ class MembersBroken(AssertionError):
 
 
 def has_member_changes(params: SimParameters) -> bool:
-    """Return whether the world `params` has the membership phase. It never does if a disk may be nearly full, or after a
-    rebuild."""
+    """Return whether the world `params` has the membership phase. It never does if a disk may be nearly full, or after
+    a rebuild."""
     possible = not (params.ends_nearly_full or has_rebuild(params))
     return possible and sub_rng(params.seed, "trait", "members").random() < MEMBER_CHANGE_SEED_SHARE
 

@@ -1,6 +1,7 @@
 """The last phases of a seed. They come when the faults are over, and the cluster works again.
 
-To add one, write a function that yields its steps, or none in worlds that do not have it, and give it a row in `PHASES`.
+To add one, write a function that yields its steps, or none in worlds that do not have it, and give it a row in
+`PHASES`.
 """
 
 from __future__ import annotations
@@ -238,8 +239,8 @@ COSTLY_PHASES = frozenset((_drill, _downtime, _outages, _rebuild, _members))
 
 
 def phases_until(last: str) -> tuple[Phase, ...]:
-    """Return `PHASES` up to and including the one named `last`. A phase has the name of its function, without the leading
-    underscore. "liveness" is the recovery from the faults, which comes before all of them."""
+    """Return `PHASES` up to and including the one named `last`. A phase has the name of its function, without the
+    leading underscore. "liveness" is the recovery from the faults, which comes before all of them."""
     names = ["liveness", *(phase.__name__.removeprefix("_") for phase in PHASES)]
     if last not in names:
         raise ValueError(f"a run cannot end after {last!r}; choose one of {', '.join(names)}")

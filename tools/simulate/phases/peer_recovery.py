@@ -20,7 +20,8 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 
 FIRST_DRILL_GID = 197
 LATE_FLUSH_LIMITS = NodeLimits(flush_idle_s=60.0)
-"""Limits that delay the writing of state/. The last entries are then only in the log, so damage to them is a real loss."""
+"""Limits that delay the writing of state/. The last entries are then only in the log, so damage to them is a real
+loss."""
 STEP_DOWN_S = 2.0
 """After this many seconds of silence, a leader considers a peer gone, and steps down if it has no majority left."""
 
@@ -28,8 +29,8 @@ STEP_DOWN_S = 2.0
 async def _failed_disk_replacement_drill(drill_group: DrillGroup) -> None:
     """Check that a group still serves after the replacement of a peer's disk has failed halfway.
 
-    A leader that is cut off appends the replacement, so no other peer gets that entry. The peer returns with its old disk
-    and becomes the leader. Other peers then crash, so that it needs the former leader for a majority.
+    A leader that is cut off appends the replacement, so no other peer gets that entry. The peer returns with its old
+    disk and becomes the leader. Other peers then crash, so that it needs the former leader for a majority.
 
     `drill_group` provides the simulated Raft group and a client of it.
     """
@@ -89,7 +90,8 @@ async def _crash_while_healing(drill_group: DrillGroup) -> None:
 
 
 async def _deleted_files(drill_group: DrillGroup) -> None:
-    """Check that no write is lost if files of running peers are deleted, or replaced by old ones, while a client writes.
+    """Check that no write is lost if files of running peers are deleted, or replaced by old ones, while a client
+    writes.
 
     It may hit the whole group. Each peer must rescue its files and exit, and its next start must put them back.
     """
@@ -140,8 +142,8 @@ DRILL_SEED_SHARE = 0.5
 
 
 def choose_recovery_drills(params: SimParameters) -> list[str]:
-    """Choose the scripted fault scenarios with which one random simulation ends, and return their names (keys of `DRILLS`).
-    In each scenario a crashed peer comes back at an awkward moment.
+    """Choose the scripted fault scenarios with which one random simulation ends, and return their names (keys of
+    `DRILLS`). In each scenario a crashed peer comes back at an awkward moment.
 
     `params` holds the simulation's settings, and its seed decides the choice.
     """
@@ -159,8 +161,8 @@ def choose_recovery_drills(params: SimParameters) -> list[str]:
 
 
 async def run_recovery_drill(world: SimWorld, what: str) -> None:
-    """Run one scripted fault scenario, in which a crashed peer comes back at an awkward moment, on a new Raft group in the
-    simulation `world`. `what` is the scenario's name, a key of `DRILLS`.
+    """Run one scripted fault scenario, in which a crashed peer comes back at an awkward moment, on a new Raft group in
+    the simulation `world`. `what` is the scenario's name, a key of `DRILLS`.
 
     The simulated network must be reliable. Raises `ProgressBroken` if a running majority does not serve.
     """

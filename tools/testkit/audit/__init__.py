@@ -1,7 +1,8 @@
-"""Audit the peers of a test on both sides of a crash: the disk must hold what the peer had, and a restart must recover that.
+"""Audit the peers of a test on both sides of a crash: the disk must hold what the peer had, and a restart must recover
+that.
 
-**The rule**: the audit only reads, and never guesses. Of a damaged disk it compares what must survive any repair, and says
-that it has left out the rest.
+**The rule**: the audit only reads, and never guesses. Of a damaged disk it compares what must survive any repair, and
+says that it has left out the rest.
 
     restart      compares a restarted peer with its disk. Begin to read here
     stored       what a start must recover from log/ and state/. It shares no code with `shardkv.raftlog.recovery`

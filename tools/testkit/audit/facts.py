@@ -19,13 +19,15 @@ from shardkv.tools.inspect.text.formatting import format_position
 
 Facts = dict[str, str]
 MAX_UNABRIDGED_CHARS = 50
-"""The length up to which `abridge_to_differences` leaves values unabridged, because they can be compared at a glance."""
+"""The length up to which `abridge_to_differences` leaves values unabridged, because they can be compared at a
+glance."""
 _BRACKETED_LIST_PATTERN = re.compile(r"(?P<name>\w+ \[|\()(?P<items>(?:'[^']*'|[^]')])*)")
 """A list in brackets with the word before it, or one in parentheses. A quoted address may have brackets of its own."""
 
 
 class InitialRaftCoreState(NamedTuple):
-    """What a Raft core begins with. `snapshot` is the position of the stored state, or None if the peer needs a new one."""
+    """What a Raft core begins with. `snapshot` is the position of the stored state, or None if the peer needs a new
+    one."""
 
     hard: HardState
     base: LogId

@@ -1,10 +1,10 @@
 """Notice that a test has overwritten the database of a running peer, for example with an old copy of the file.
 
-Every checksum of such a copy is right, so its contents do not tell it from a database that the peer has written wrongly.
-LMDB's two meta pages do: each commit rewrites one of them, and nothing else in the peer writes to either.
+Every checksum of such a copy is right, so its contents do not tell it from a database that the peer has written
+wrongly. LMDB's two meta pages do: each commit rewrites one of them, and nothing else in the peer writes to either.
 
-**The rule**: a database counts as overwritten only if a meta page has changed that no commit of the peer accounts for. So a
-commit that is wrong or missing is never excused.
+**The rule**: a database counts as overwritten only if a meta page has changed that no commit of the peer accounts for.
+So a commit that is wrong or missing is never excused.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ LMDB_META_PAGE_USED_BYTES = 152
 class OutsideOverwriteDetector:
     """The detector for one database. Create it while no write transaction is open.
 
-    It takes the place of the engine's `write`, because it must see every commit: two of them on top of an old copy leave no
-    trace of it in the meta pages.
+    It takes the place of the engine's `write`, because it must see every commit: two of them on top of an old copy
+    leave no trace of it in the meta pages.
     """
 
     def __init__(self, engine: LmdbEngine) -> None:

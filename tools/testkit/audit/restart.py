@@ -1,8 +1,8 @@
 """The audit of one restart, which runs inside the peer, real or simulated.
 
 1. Before the peer opens its disk, read it.
-2. Before the peer's first message, compare its Raft core with that. Then read the disk again: a start also writes, and what
-   it spoils there would look right to the audit of the next start.
+2. Before the peer's first message, compare its Raft core with that. Then read the disk again: a start also writes, and
+   what it spoils there would look right to the audit of the next start.
 3. When the peer has applied its log up to the recovered commit index, compare its state with the disk reader's replay.
    Do so again at the last recovered entry, if the group commits that.
 """
@@ -84,8 +84,8 @@ def _read_before_start(
 
 
 def _check_empty_peer_cannot_vote(peer: str, report: ReportResultCallback, node: Node) -> None:
-    """Check that a peer on an empty disk does not vote yet. Each founder of a group begins with an entry, so this peer has
-    joined later, and may stand in for a disk that has voted and acknowledged entries."""
+    """Check that a peer on an empty disk does not vote yet. Each founder of a group begins with an entry, so this peer
+    has joined later, and may stand in for a disk that has voted and acknowledged entries."""
     state = node.core.state
     if state.log.last == ZERO_LOG_ID and state.mode is VotingMode.VOTER:
         report(

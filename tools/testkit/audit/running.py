@@ -1,10 +1,10 @@
 """The audit of a running peer, real or simulated: a start from its disk must bring back what it has sent and stored.
 
-The audit of a restart compares a disk with the peer after it. This one compares the disk with the peer before it, and so
-sees what was never saved, or saved wrongly.
+The audit of a restart compares a disk with the peer after it. This one compares the disk with the peer before it, and
+so sees what was never saved, or saved wrongly.
 
-**The rule**: the truth is the memory of this one run of the peer. So damage, a wipe or an old copy between two runs needs
-no exception. If the test overwrites a file during the run, the checks that read this file are skipped.
+**The rule**: the truth is the memory of this one run of the peer. So damage, a wipe or an old copy between two runs
+needs no exception. If the test overwrites a file during the run, the checks that read this file are skipped.
 """
 
 from __future__ import annotations

@@ -43,7 +43,8 @@ class DiskContents:
 
 
 def read_stored(log: Engine, state: Engine | None) -> DiskContents:
-    """Read a peer's disk. `state` is None if it cannot be opened. Raise `StoreError` if not even the vote is readable."""
+    """Read a peer's disk. `state` is None if it cannot be opened. Raise `StoreError` if not even the vote is
+    readable."""
     with log.read() as txn:
         stored = DiskContents(read_hard(txn))
         if state is not None:
@@ -94,7 +95,8 @@ def _members_after(members: Membership, entries: Sequence[Entry]) -> Membership:
 
 
 def replay(raft: InitialRaftCoreState, state: Engine, machine: VersionedMachine) -> dict[LogId, Facts]:
-    """Apply the log in memory, as `shardkv inspect` does. Describe the state at the commit index and at the last entry."""
+    """Apply the log in memory, as `shardkv inspect` does. Describe the state at the commit index and at the last
+    entry."""
     with state.read() as meta:
         slot, time_ms, applied = read_live_slot(meta), read_last_applied_time(meta), read_applied(meta)[0]
     states = {}

@@ -1,7 +1,8 @@
 """Try out how a peer would vote after a restart from its disk.
 
-An acknowledged entry is also a promise to elect nobody who lacks it. A real election tests that only if such a candidate
-happens to ask first, which few tests ever see. So the audit asks a copy of the peer's Raft core, which sends nothing.
+An acknowledged entry is also a promise to elect nobody who lacks it. A real election tests that only if such a
+candidate happens to ask first, which few tests ever see. So the audit asks a copy of the peer's Raft core, which sends
+nothing.
 """
 
 from __future__ import annotations

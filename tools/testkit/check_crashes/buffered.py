@@ -124,8 +124,8 @@ class BufferedWriteHooks:
 class _WriteHook:
     """A descriptor that takes the place of `write` in one file class.
 
-    Python runs signal handlers after a call and at the end of a loop, but not after unpacking or at a return. That is why
-    both hooks end by unpacking an iterator.
+    Python runs signal handlers after a call and at the end of a loop, but not after unpacking or at a return. That is
+    why both hooks end by unpacking an iterator.
     """
 
     def __init__(self, kind: type, writes: BufferedWriteHooks) -> None:

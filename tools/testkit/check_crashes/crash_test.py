@@ -1,4 +1,5 @@
-"""One call of `check_crashes` with a folder: it records the user's functions, checks states, and refuses wrong tests."""
+"""One call of `check_crashes` with a folder: it records the user's functions, checks states, and refuses wrong
+tests."""
 
 from __future__ import annotations
 
@@ -136,7 +137,8 @@ class CrashTest:
         self._written, self._opened, self._exits = set[str](), set[str](), set[str]()
         self._changed_by_checks, self._checks, self._has_looked = set[int](), 0, False
 
-    # --- in the forks ----------------------------------------------------------------------------------------------------
+    # --- in the forks
+    # ----------------------------------------------------------------------------------------------------
 
     def _run_program(
         self, who: str, injector: Injector | None, names_lines: bool, handle: _TraceHandle
@@ -194,11 +196,12 @@ class CrashTest:
             raise Misuse(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
         return [*self._inherited.changed(was), *([result.remark] if isinstance(result, CleanExit) else [])]
 
-    # --- in the test -----------------------------------------------------------------------------------------------------
+    # --- in the test
+    # -----------------------------------------------------------------------------------------------------
 
     def record_action(self, kinds: Sequence[str]) -> RecordedRun:
-        """Run the user's action once without a fault, record its file calls, and run the user's check on the result. Also
-        list the points at which faults of these `kinds` could be injected."""
+        """Run the user's action once without a fault, record its file calls, and run the user's check on the result.
+        Also list the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
         if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
             raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE_USAGE_HINT}")
@@ -224,8 +227,8 @@ class CrashTest:
         return run
 
     def record_recovery(self, state: StateAfterFault, kinds: Sequence[str]) -> RecordedRun:
-        """Run the user's recovery function on the files of `state` without a fault, and record its file calls. Also list
-        the points at which faults of these `kinds` could be injected."""
+        """Run the user's recovery function on the files of `state` without a fault, and record its file calls. Also
+        list the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
         return self._record(RECOVERY_LABEL, state, kinds)
 
@@ -253,8 +256,8 @@ class CrashTest:
         return run
 
     def rerun(self, run: RecordedRun, injector: Injector, *, names_lines: bool) -> RecordedRun:
-        """Repeat a recorded run from the same files, with the fault of `injector`. The folder stays as the run leaves it.
-        With `names_lines`, the source line of each file call is recorded too."""
+        """Repeat a recorded run from the same files, with the fault of `injector`. The folder stays as the run leaves
+        it. With `names_lines`, the source line of each file call is recorded too."""
         __tracebackhide__ = True
         return self._run(run.label, run.start, injector, names_lines=names_lines)
 

@@ -100,8 +100,8 @@ def moved_aside(folder: Path) -> Iterator[Tree]:
 def _restore_folder(folder: Path, aside: Path, before: Tree, mode: int) -> None:
     """Restore the user's original `folder` from the place `aside` to which it was moved for the test.
 
-    A program that prunes the folder's neighbours may have deleted files there. These are written again from `before`, their
-    copy in memory.
+    A program that prunes the folder's neighbours may have deleted files there. These are written again from `before`,
+    their copy in memory.
     """
     if not aside.is_dir():
         aside.mkdir(parents=True)
@@ -123,8 +123,8 @@ def _raise_terminated(number: int, _: object) -> None:
 
 
 def restore_signals() -> None:
-    """Give SIGTERM and SIGHUP their default action back, if `moved_aside` has replaced it. Each forked process calls this
-    first."""
+    """Give SIGTERM and SIGHUP their default action back, if `moved_aside` has replaced it. Each forked process calls
+    this first."""
     for number in _TERMINATION_SIGNALS:
         if signal.getsignal(number) is _raise_terminated:
             signal.signal(number, signal.SIG_DFL)
@@ -210,8 +210,8 @@ def read_tree(folder: Path) -> Tree:
 
 
 def read_times(folder: Path) -> dict[str, tuple[int, int]]:
-    """Return the access and change time of each file in `folder`, by relative path. No file is opened, because closing it
-    would release the process's locks on it."""
+    """Return the access and change time of each file in `folder`, by relative path. No file is opened, because closing
+    it would release the process's locks on it."""
     found = {}
     for place, _, names in os.walk(folder):
         for path in (Path(place, name) for name in names):

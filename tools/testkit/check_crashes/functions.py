@@ -62,7 +62,8 @@ def has_required_positional_at(function: UserFunction, position: int, name: str)
 
 
 def call(runner: asyncio.Runner | None, function: UserFunction, *args: object) -> object:
-    """Call one of the user's functions. Without a runner, an async one runs on Trio. `sys.exit(0)` counts as a return."""
+    """Call one of the user's functions. Without a runner, an async one runs on Trio. `sys.exit(0)` counts as a
+    return."""
     pid = os.getpid()
     try:
         return _call(runner, function, *args)

@@ -54,8 +54,8 @@ _PATH_CALL_ARGUMENTS = {
     "symlink": ("link", None, 1),
     "symlinkat": ("link", 1, 2),
 }
-"""For each system call that takes a path: its name in reports, and the positions of the directory descriptor (or None) and
-of the path among its arguments."""
+"""For each system call that takes a path: its name in reports, and the positions of the directory descriptor (or None)
+and of the path among its arguments."""
 _AT_FDCWD = -100
 _ARMED_FLAG_INDEX, _INJECTED_FLAG_INDEX = 0, 1
 
@@ -63,8 +63,8 @@ _ARMED_FLAG_INDEX, _INJECTED_FLAG_INDEX = 0, 1
 class FileCall(NamedTuple):
     """One system call of the program on a file in the tested folder.
 
-    `needs_space` is true if a full disk can make the call fail. `position` is the length that the recorded trace of system
-    calls had at that moment; it locates the call in the trace.
+    `needs_space` is true if a full disk can make the call fail. `position` is the length that the recorded trace of
+    system calls had at that moment; it locates the call in the trace.
     """
 
     verb: str
@@ -84,8 +84,8 @@ class FileCall(NamedTuple):
 class FileCallFault(NamedTuple):
     """One fault to inject at a file call.
 
-    `kind` is "interrupt" (SIGINT) or "disk-full". `number` selects the call, counted from 0 among those that this kind can
-    affect.
+    `kind` is "interrupt" (SIGINT) or "disk-full". `number` selects the call, counted from 0 among those that this kind
+    can affect.
     """
 
     kind: str
@@ -119,9 +119,9 @@ def calls_affected_by(kind: str, calls: list[FileCall]) -> list[FileCall]:
 class Injector:
     """An injector intercepts the file calls of one run of the program under test, and injects `fault` at one of them.
 
-    The same object is used on both sides of a fork. The forked process calls `connect` and `run`, and the test's process
-    calls `serve` for each intercepted call. Without a fault, the injector only lists the calls in `folder`, and with
-    `lists_writes` the points at buffered writes too.
+    The same object is used on both sides of a fork. The forked process calls `connect` and `run`, and the test's
+    process calls `serve` for each intercepted call. Without a fault, the injector only lists the calls in `folder`, and
+    with `lists_writes` the points at buffered writes too.
     """
 
     def __init__(self, folder: Path, fault: FileCallFault | None = None, *, lists_writes: bool = False) -> None:
@@ -137,13 +137,14 @@ class Injector:
         self._count, self._listener, self._fails_next = 0, -1, ""
 
     def open(self, stack: ExitStack) -> None:
-        """Create the shared memory and the socket pair that connect the test with its forked process. Call this before the
-        fork; `stack` closes them."""
+        """Create the shared memory and the socket pair that connect the test with its forked process. Call this before
+        the fork; `stack` closes them."""
         self._flags = stack.enter_context(mmap.mmap(-1, 2))
         self._ours, self._theirs = map(stack.enter_context, socket.socketpair())
         self._stack = stack
 
-    # --- in the fork -----------------------------------------------------------------------------------------------------
+    # --- in the fork
+    # -----------------------------------------------------------------------------------------------------
 
     def connect(self, marks: int) -> None:
         """Make every later file system call of the forked program wait until the test's process lets it proceed or
@@ -171,8 +172,8 @@ class Injector:
         return self._writes.remarks() if self._writes else []
 
     def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
-        """In the forked process, call `function`, the code under test, and allow this injector's fault (SIGINT or a full
-        disk) to happen during the call. `runner` is the program's asyncio runner, if it has one.
+        """In the forked process, call `function`, the code under test, and allow this injector's fault (SIGINT or a
+        full disk) to happen during the call. `runner` is the program's asyncio runner, if it has one.
 
         Return the text of the exception that the fault made it raise ("" if none), and descriptions, for the test's
         summary, of what could not be tested about the program's exit.
@@ -199,11 +200,12 @@ class Injector:
             thread_and_subtest_errors.clear()
         return raised, gaps
 
-    # --- in the test -----------------------------------------------------------------------------------------------------
+    # --- in the test
+    # -----------------------------------------------------------------------------------------------------
 
     def fileno(self) -> int:
-        """Return the file descriptor that becomes readable when the program under test waits in an intercepted system call,
-        which `serve` must then answer."""
+        """Return the file descriptor that becomes readable when the program under test waits in an intercepted system
+        call, which `serve` must then answer."""
         return self._ours.fileno() if self._listener < 0 else self._listener
 
     def serve(self, pid: int, position: int) -> None:
@@ -337,10 +339,12 @@ def _write_a_part(request: InterceptedCall, size_bytes: int) -> int:
 
 
 def _interrupt(request: InterceptedCall, pid: int) -> None:
-    """Send SIGINT to the whole process group `pid`, as Ctrl-C in a terminal does, while the system call `request` waits."""
+    """Send SIGINT to the whole process group `pid`, as Ctrl-C in a terminal does, while the system call `request`
+    waits."""
     with suppress(OSError, IndexError):
         os.killpg(pid, signal.SIGINT)
-        # The signal wakes the caller. If the answer comes before it sleeps again, some kernels abort the call with EINTR.
+        # The signal wakes the caller. If the answer comes before it sleeps again, some kernels abort the call with
+        # EINTR.
         for _ in range(10_000):
             if request.status("State") != "R":
                 break
@@ -349,8 +353,8 @@ def _interrupt(request: InterceptedCall, pid: int) -> None:
 
 def _run_interpreter_shutdown(runner: asyncio.Runner | None) -> list[str]:
     """Do what Python does when a program exits: close the event loop, shut executors down and join non-daemon threads.
-    `runner` is the asyncio runner of the program under test, if it has one. Return remarks for the test's summary on what
-    could not be tested: there is one if Python did not wait for a thread."""
+    `runner` is the asyncio runner of the program under test, if it has one. Return remarks for the test's summary on
+    what could not be tested: there is one if Python did not wait for a thread."""
     if runner:
         runner.close()
     internals: Any = threading

@@ -74,8 +74,8 @@ def _is_sync_or_ack(step: tape.Step) -> bool:
 class Replay:
     """The modelled disk after the first `cut` steps of a recording.
 
-    `promised` is what the program has acknowledged so far. Descriptions of the cases that the model does not try are added
-    to `gaps`.
+    `promised` is what the program has acknowledged so far. Descriptions of the cases that the model does not try are
+    added to `gaps`.
     """
 
     def __init__(self, parser: TraceParser, promised: AcknowledgedProgress, gaps: set[str]) -> None:
@@ -258,7 +258,8 @@ class Replay:
 
 
 class KillReplay(Replay):
-    """A replay that builds the files as a kill leaves them: no finished call is lost, but the next write may be partial.
+    """A replay that builds the files as a kill leaves them: no finished call is lost, but the next write may be
+    partial.
 
     Here a state is the number of bytes of that write that were stored, or None.
     """
@@ -273,8 +274,8 @@ class KillReplay(Replay):
         return None
 
     def states(self) -> Iterator[int | None]:
-        """Yield each state that a kill can leave at this point: None, and then each length to which the next write can be
-        cut. The kernel copies a write page by page, and checks for a kill between the pages."""
+        """Yield each state that a kill can leave at this point: None, and then each length to which the next write can
+        be cut. The kernel copies a write page by page, and checks for a kill between the pages."""
         yield None
         if write := self._next_write():
             yield from range(PAGE_BYTES - write.offset % PAGE_BYTES, len(write.data), PAGE_BYTES)
@@ -291,8 +292,8 @@ class KillReplay(Replay):
         return tree
 
     def explain(self, state: Any) -> tuple[int, list[str]]:
-        """Describe the state that a kill has left, for the report. Return 1 if it cuts a write short and otherwise 0, and
-        the lines for the file calls up to the kill."""
+        """Describe the state that a kill has left, for the report. Return 1 if it cuts a write short and otherwise 0,
+        and the lines for the file calls up to the kill."""
         if not (state and (write := self._next_write())):
             return 0, [*self.calls(), "      -- kill --"]
         path, line = self._paths[write.file], self.parser.lines.get(self.parser.steps[self.cut].call)

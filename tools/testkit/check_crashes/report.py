@@ -31,11 +31,12 @@ KINDS_NOT_COMBINED_REMARK = "left out: a kill and a restart, and then a power cu
 
 
 def run_sweeps(test: CrashTest, kinds: tuple[str, ...]) -> str:
-    """Run one crash test on real files: try each of the `kinds` of fault ("crash" for a power cut, "kill", "interrupt" or
-    "disk-full") at many points of the user's program.
+    """Run one crash test on real files: try each of the `kinds` of fault ("crash" for a power cut, "kill", "interrupt"
+    or "disk-full") at many points of the user's program.
 
     `test` holds the user's functions: the action to test, and the check that verifies the files after a fault. Return a
-    summary of what was tried if the check always passes. Otherwise raise `AssertionError` with a report of the failures.
+    summary of what was tried if the check always passes. Otherwise raise `AssertionError` with a report of the
+    failures.
     """
     __tracebackhide__ = True
     progress = ProgressLine("check_crashes")

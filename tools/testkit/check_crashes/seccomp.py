@@ -94,8 +94,8 @@ def _syscall(*numbers: int) -> int:
 
 
 def install_filter() -> int:
-    """Install a seccomp filter that makes each later file call of this process wait for an answer. Return the descriptor
-    from which another process takes these calls with `receive`."""
+    """Install a seccomp filter that makes each later file call of this process wait for an answer. Return the
+    descriptor from which another process takes these calls with `receive`."""
     needs = 'the kinds "interrupt" and "disk-full" need'
     if not _AUDIT_ARCH or struct.calcsize("P") != 8:
         raise refusal_error(f"{needs} a 64-bit Python on one of {', '.join(_SYSCALLS_BY_ARCHITECTURE)}")
@@ -130,15 +130,15 @@ class InterceptedCall(NamedTuple):
     arguments: list[int]
 
     def answer(self, result: int | None = None) -> None:
-        """Let the blocked system call continue. Without `result`, the kernel carries it out. Otherwise the call is skipped
-        and returns `result`; a negative result is an errno."""
+        """Let the blocked system call continue. Without `result`, the kernel carries it out. Otherwise the call is
+        skipped and returns `result`; a negative result is an errno."""
         fields = (0, 0, _NOTIF_FLAG_CONTINUE) if result is None else (max(result, 0), min(result, 0), 0)
         with suppress(FileNotFoundError):  # the thread was killed
             fcntl.ioctl(self.listener, _IOCTL_NOTIF_SEND, _RESPONSE_STRUCT.pack(self.id, *fields))
 
     def read_memory(self, address: int, size_bytes: int) -> bytes:
-        """Read `size_bytes` at `address` from the memory of the calling process. The result is shorter if it reaches a page
-        that is not mapped."""
+        """Read `size_bytes` at `address` from the memory of the calling process. The result is shorter if it reaches a
+        page that is not mapped."""
         with open(f"/proc/{self.thread}/mem", "rb", 0) as file:
             return os.pread(file.fileno(), size_bytes, address)
 
@@ -148,8 +148,8 @@ class InterceptedCall(NamedTuple):
             return file.read(4096).partition(f"\n{field}:".encode())[2].split()[0].decode()
 
     def duplicate_fd(self) -> int:
-        """Return a copy, in this process, of the file descriptor that is the system call's first argument. The copy shares
-        its file position with the original."""
+        """Return a copy, in this process, of the file descriptor that is the system call's first argument. The copy
+        shares its file position with the original."""
         process = _syscall(_PIDFD_OPEN, int(self.status("Tgid")), 0)  # some builds of Python lack os.pidfd_open
         try:
             return _syscall(_PIDFD_GETFD, process, self.arguments[0], 0)
@@ -158,8 +158,8 @@ class InterceptedCall(NamedTuple):
 
 
 def receive(listener: int) -> InterceptedCall | None:
-    """Take the next intercepted system call from the seccomp descriptor `listener`. Return None if a signal has withdrawn
-    the call."""
+    """Take the next intercepted system call from the seccomp descriptor `listener`. Return None if a signal has
+    withdrawn the call."""
     try:
         fields = _NOTIFICATION_STRUCT.unpack(fcntl.ioctl(listener, _IOCTL_NOTIF_RECV, bytes(_NOTIFICATION_STRUCT.size)))
     except (FileNotFoundError, InterruptedError):

@@ -23,8 +23,8 @@ from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed,
 
 
 def is_user_code(module_globals: dict[str, Any], file: str) -> bool:
-    """Return whether the code in `file`, whose globals are `module_globals`, is the user's: not Python's, a tool's or an
-    installed package's."""
+    """Return whether the code in `file`, whose globals are `module_globals`, is the user's: not Python's, a tool's or
+    an installed package's."""
     return not (is_stdlib_or_tool(module_globals.get("__name__") or "", file) or is_installed(file))
 
 
@@ -41,7 +41,8 @@ def _is_harness_file(file: str) -> bool:
 
 def source_line(frame: FrameType | None, number: int) -> str:
     """Return the source line to show for a file call that was made at line `number` of `frame`: the innermost line that
-    belongs neither to Python nor to a test tool. If that is in an installed package, the user's calling line is added."""
+    belongs neither to Python nor to a test tool. If that is in an installed package, the user's calling line is added.
+    """
     lines: list[SourceLine] = []
     while frame is not None and not _is_harness_file(frame.f_code.co_filename):
         file = frame.f_code.co_filename

@@ -45,8 +45,8 @@ from shardkv.tools.testkit.powercut.recording import (
     NOTE_MARK,
     EXITING_MARK,
 ) = "ILRAEBNX"
-"""The first character of each kind of mark. Faults are injected only after `READY_MARK`. `EXITING_MARK` comes before the
-program's `atexit` handlers run."""
+"""The first character of each kind of mark. Faults are injected only after `READY_MARK`. `EXITING_MARK` comes before
+the program's `atexit` handlers run."""
 ANONYMOUS_MMAP_FLAG = b"MAP_ANONYMOUS"
 """The flag of an `mmap` that has no file. Python makes such calls whenever its stack grows."""
 
@@ -62,8 +62,8 @@ def open_files_mark() -> str:
 
 
 def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
-    """Yield the lines of strace's output file, up to the zero bytes that pad it. The offset at which each line begins is
-    added to `positions`."""
+    """Yield the lines of strace's output file, up to the zero bytes that pad it. The offset at which each line begins
+    is added to `positions`."""
     with trace.open("rb") as file:
         position = 0
         while file.peek(1)[:1].strip(b"\0"):
@@ -85,8 +85,8 @@ def _umask() -> int:
 
 
 def _mode(call: Syscall) -> int:
-    """Return the permission mode that a system call passes: the last argument that strace prints in octal, or 0o666. The
-    crash test later compares the result with the real file."""
+    """Return the permission mode that a system call passes: the last argument that strace prints in octal, or 0o666.
+    The crash test later compares the result with the real file."""
     found = re.findall(r"\b0[0-7]{2,}\b", call.arguments.rpartition('"')[2])
     return int(found[-1], 8) & 0o7777 if found else 0o666
 
@@ -156,8 +156,8 @@ class TraceParser(_RecordingBuilder):
         self.steps = [one for one in self.steps if not self._changes_mapped_file(one.action)]
 
     def line_at(self, thread: int, position: int) -> str:
-        """Return the source line that `thread` was running at this `position` of the trace, or "". For a child process or a
-        library's thread, return the latest line of any thread."""
+        """Return the source line that `thread` was running at this `position` of the trace, or "". For a child process
+        or a library's thread, return the latest line of any thread."""
         for marked in (self._marked.get(thread, []), self._marked[0]):
             if at := bisect_right(marked, position, key=lambda mark: mark[0]):
                 return marked[at - 1][1]
@@ -203,7 +203,8 @@ class TraceParser(_RecordingBuilder):
         return self._format_outside_changes(*(self._before_exit or (self.outside, self._escapes)))
 
     def changes_outside_at_exit(self) -> bool:
-        """Return whether the `atexit` handlers have changed something outside of the folder. `outside_changes` omits that."""
+        """Return whether the `atexit` handlers have changed something outside of the folder. `outside_changes` omits
+        that."""
         return self._format_outside_changes(self.outside, self._escapes) != self.outside_changes()
 
     def _format_outside_changes(self, written: set[str], others: list[str]) -> list[str]:
@@ -231,8 +232,8 @@ class TraceParser(_RecordingBuilder):
         return [Chmod(node, _mode(call))] if node and node not in self.targets else []
 
     def forget_modes(self) -> None:
-        """Remove all permission modes from the recording. This is needed when something that the trace does not show has
-        set a mode."""
+        """Remove all permission modes from the recording. This is needed when something that the trace does not show
+        has set a mode."""
         steps = (step for step in self.steps if not isinstance(step.action, Chmod))
         self.steps = [replace(step, action=_with_mode([step.action], None)[0]) for step in steps]
 

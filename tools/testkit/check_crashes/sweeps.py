@@ -36,8 +36,8 @@ ATEXIT_OUTSIDE_CHANGE_REMARK = "an atexit handler changed something outside of t
 class FailedState(NamedTuple):
     """A state in which the check fails: the failure, the file calls that led to it, and the files (`tree`).
 
-    Among failures with the same cause, the report shows the one with the smallest `size`. That sort key puts first those
-    that lose less, and then the earlier ones.
+    Among failures with the same cause, the report shows the one with the smallest `size`. That sort key puts first
+    those that lose less, and then the earlier ones.
     """
 
     size: tuple[int, int]
@@ -63,24 +63,24 @@ class BaseSweep(ABC):
         self._recoveries = 0
         """How many recoveries got a second fault."""
         self._passed: list[Callable[[], tuple[StateAfterFault, list[str]]]] = []
-        """The states that have passed the check, from which a recovery can be run with a second fault. Each function builds
-        one state, and returns it with the file calls that led to it."""
+        """The states that have passed the check, from which a recovery can be run with a second fault. Each function
+        builds one state, and returns it with the file calls that led to it."""
 
     @abstractmethod
     def _sweep(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
         """Try at most `runs` faults at different points of `run`, one recorded execution of the program under test, and
         note each fault after which the user's check of the files fails.
 
-        `run` may be an execution of the user's recovery function after a first fault. `earlier` then has the report's lines
-        for what happened before the recovery; otherwise it is empty.
+        `run` may be an execution of the user's recovery function after a first fault. `earlier` then has the report's
+        lines for what happened before the recovery; otherwise it is empty.
         """
 
     def run(self, action: RecordedRun) -> None:
-        """Try this sweep's kind of fault at many points of `action`, the recorded execution of the user's function under
-        test, and note the failures of the user's check of the files.
+        """Try this sweep's kind of fault at many points of `action`, the recorded execution of the user's function
+        under test, and note the failures of the user's check of the files.
 
-        If nothing fails and the user has given a recovery function, run that function on a sample of the resulting states
-        of the files, and try a second fault during each recovery.
+        If nothing fails and the user has given a recovery function, run that function on a sample of the resulting
+        states of the files, and try a second fault during each recovery.
         """
         __tracebackhide__ = True
         test = self.test
@@ -158,12 +158,13 @@ class PowerCutSweep(BaseSweep):
         return StateAfterFault(replay.tree(loss), replay.promised, run.values), replay.explain(loss)[1]
 
     def _sweep(self, run: RecordedRun, runs: int, earlier: list[str]) -> None:
-        """Run the user's check on at most `runs` of the states in which a power cut can leave the files during `run`, one
-        recorded execution of the program under test. If that is a recovery after a first fault, `earlier` has the report's
-        lines for what happened before it.
+        """Run the user's check on at most `runs` of the states in which a power cut can leave the files during `run`,
+        one recorded execution of the program under test. If that is a recovery after a first fault, `earlier` has the
+        report's lines for what happened before it.
 
-        The search goes in rounds. In each round, every point at which the power can be cut gets a share of the remaining
-        checks for its next states. The point after the program's last system call on files gets a larger share.
+        The search goes in rounds. In each round, every point at which the power can be cut gets a share of the
+        remaining checks for its next states. The point after the program's last system call on files gets a larger
+        share.
         """
         __tracebackhide__ = True
         waiting, most, end = dict.fromkeys(crash_points(run.parser), 0), 2, len(run.parser.steps)
@@ -263,7 +264,8 @@ class InterruptOrDiskFullSweep(BaseSweep):
     def _planned_line(self, run: RecordedRun, faulted_run: RecordedRun, fault: FileCallFault) -> str:
         """Return the source line of the call that `fault` targets in the fault-free recording `run`.
 
-        If the faulted run `faulted_run` made different calls up to that point, record that for the summary and return "".
+        If the faulted run `faulted_run` made different calls up to that point, record that for the summary and return
+        "".
         """
         if fault.point:
             return fault.point.line
@@ -276,9 +278,9 @@ class InterruptOrDiskFullSweep(BaseSweep):
         return _source_line_of(run, planned[-1])
 
     def _faults(self, run: RecordedRun, calls: list[FileCall]) -> list[FileCallFault]:
-        """Return every fault that can be injected into `calls`, the system calls on files that the program under test made
-        in the recorded execution `run`, in the order in which to try them. The order alternates between the source lines
-        that made the calls and between ways to fail, so that a short sample has some of each."""
+        """Return every fault that can be injected into `calls`, the system calls on files that the program under test
+        made in the recorded execution `run`, in the order in which to try them. The order alternates between the source
+        lines that made the calls and between ways to fail, so that a short sample has some of each."""
         ways = [(False, "")] if self.kind == "interrupt" else [(False, "once"), (False, "from then on")]
         short = [(True, "from then on"), (True, ""), (True, "once")] if self.kind == "disk-full" else []
         order = random.Random(0).sample(range(len(calls)), len(calls))
@@ -303,16 +305,16 @@ class InterruptOrDiskFullSweep(BaseSweep):
     def _add_source_lines(
         self, run: RecordedRun, fault: FileCallFault, failed: FailedState, earlier: list[str], line: str
     ) -> FailedState:
-        """Return the failure `failed` with the program's source lines added to its report, where they are missing and worth
-        another run.
+        """Return the failure `failed` with the program's source lines added to its report, where they are missing and
+        worth another run.
 
-        The hook that finds source lines is off during a search, because it is slow, and would raise KeyboardInterrupt at
-        places where Python itself never does. So for the first fault that fails with a new cause, this repeats the
-        recorded execution `run` with the same `fault` and the hook on. Any other failure is returned unchanged, as is one
-        that does not recur.
+        The hook that finds source lines is off during a search, because it is slow, and would raise KeyboardInterrupt
+        at places where Python itself never does. So for the first fault that fails with a new cause, this repeats the
+        recorded execution `run` with the same `fault` and the hook on. Any other failure is returned unchanged, as is
+        one that does not recur.
 
-        `earlier` has the report's lines for what happened before `run`. `line` is the source line to name for the fault if
-        the repetition finds none.
+        `earlier` has the report's lines for what happened before `run`. `line` is the source line to name for the fault
+        if the repetition finds none.
         """
         __tracebackhide__ = True
         if failed.failure.cause in (CAUSE_TIMEOUT, *self.failures):
@@ -377,11 +379,11 @@ def _source_line_of(run: RecordedRun, call: FileCall) -> str:
 
 
 def _format_calls(run: RecordedRun, line: str) -> list[str]:
-    """Return the lines of a failure report that list the system calls on files in `run`, an execution of the program under
-    test with an injected fault. The fault is marked among the calls, with the source line at which it happened.
+    """Return the lines of a failure report that list the system calls on files in `run`, an execution of the program
+    under test with an injected fault. The fault is marked among the calls, with the source line at which it happened.
 
-    `run` may have been recorded without source lines. `line` is then shown instead: the source line of the same call in the
-    earlier execution without a fault, or "" if that is not known either.
+    `run` may have been recorded without source lines. `line` is then shown instead: the source line of the same call in
+    the earlier execution without a fault, or "" if that is not known either.
     """
     assert run.injector and run.injector.fault and run.injector.faulted_call
     call, steps, positions = run.injector.faulted_call, run.parser.steps, run.parser.positions
@@ -400,8 +402,8 @@ def _format_calls(run: RecordedRun, line: str) -> list[str]:
 
 def _state_key(tree: Tree, promised: AcknowledgedProgress) -> bytes:
     """Return a hash that identifies one state after a fault. It covers the files (`tree`) and how far the program under
-    test had reported success (`promised`: whether it had returned, and how many values it had acknowledged). States that the
-    user's check cannot tell apart have the same hash, so that only one of them is checked."""
+    test had reported success (`promised`: whether it had returned, and how many values it had acknowledged). States
+    that the user's check cannot tell apart have the same hash, so that only one of them is checked."""
     digest, first = blake2b(repr(promised).encode(), digest_size=16), dict[int, str]()
     for name, (content, inode, mode, _) in tree.items():
         data = content if isinstance(content, bytes) else b""

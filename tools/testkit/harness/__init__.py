@@ -1,13 +1,13 @@
 """Clusters for tests that kill peers, cut links, break disks, and check the result.
 
-A *peer* is one server of a cluster, and a *group* is a set of peers that replicate the same data with Raft. The peers of
-group 0 are the *controllers*, which keep the *configuration*: the record of which group serves which shard. A *crash
-point* is a named place in a peer's code at which a test can crash it. A *mistake* is a test's wrong use of its cluster, such
-as a fault that had no effect because the test forgot `await` or `async with`.
+A *peer* is one server of a cluster, and a *group* is a set of peers that replicate the same data with Raft. The peers
+of group 0 are the *controllers*, which keep the *configuration*: the record of which group serves which shard. A *crash
+point* is a named place in a peer's code at which a test can crash it. A *mistake* is a test's wrong use of its cluster,
+such as a fault that had no effect because the test forgot `await` or `async with`.
 
-**The rule**: `Cluster` checks the arguments of each call, checks the peer's state, and records the fault. A subclass only
-carries the fault out. That is why one test behaves alike on real processes (`ProcessCluster`) and on simulated peers
-(`shardkv.tools.testkit.sim_cluster`).
+**The rule**: `Cluster` checks the arguments of each call, checks the peer's state, and records the fault. A subclass
+only carries the fault out. That is why one test behaves alike on real processes (`ProcessCluster`) and on simulated
+peers (`shardkv.tools.testkit.sim_cluster`).
 
 What a test calls:
 

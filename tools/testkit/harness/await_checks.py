@@ -15,8 +15,8 @@ class AwaitCheckedCluster(Cluster):
     """A cluster of `shardkv_both` gives out clients on which a forgotten `await` fails the test."""
 
     def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[Client]:
-        """Connect a client as `Cluster.client` does. `SimCluster.client` is skipped on purpose: it takes other arguments,
-        and sets no deadline."""
+        """Connect a client as `Cluster.client` does. `SimCluster.client` is skipped on purpose: it takes other
+        arguments, and sets no deadline."""
         return self._with_await_check(Cluster.client(self, peer=peer, **options))
 
     @asynccontextmanager

@@ -24,8 +24,8 @@ that call does not depend on the test's warning filters."""
 
 
 class ForgottenAwaits:
-    """A watch for calls of public async methods that are never awaited. It does not modify the objects that it watches, so
-    a test can mock or decorate their methods. `report` gets one sentence for each such call."""
+    """A watch for calls of public async methods that are never awaited. It does not modify the objects that it watches,
+    so a test can mock or decorate their methods. `report` gets one sentence for each such call."""
 
     def __init__(self, report: Callable[[str], None]) -> None:
         self._report = report

@@ -126,7 +126,8 @@ class ConfigChangeCheck:
                 owner = config.shards[status.shard]
                 if status.state in (("serving",) if owner == gid else ("absent", "deleted")):
                     continue
-                # The cleanup of a group that has left may have been given up (`forget`). An unfinished copy is no key's home.
+                # The cleanup of a group that has left may have been given up (`forget`). An unfinished copy is no key's
+                # home.
                 stayed = all(gid in past.config.groups for past in history if past.config.num >= status.num)
                 is_sure = status.num > self._first and stayed and status.state != "staging"
                 (found.violations if is_sure else found.remarks).append(

@@ -234,7 +234,8 @@ class _Churn:
         self.happened.add(EVENT_COMPACTION)
 
     async def _truncation(self, leader: str) -> None:
-        """Hold an election on unequal disks with a peer whose log is longer but older. That peer then drops its entries."""
+        """Hold an election on unequal disks with a peer whose log is longer but older. That peer then drops its
+        entries."""
         async with self.group.isolating_leader(leader, entries=20) as own:
             cut_off = self.group.progress.get(leader)
             await self.group.take_down(leader)

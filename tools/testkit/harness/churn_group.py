@@ -1,7 +1,8 @@
-"""The steps from which `shardkv.tools.testkit.harness.churn` builds its episodes: crashes, restarts and waits in one group.
+"""The steps from which `shardkv.tools.testkit.harness.churn` builds its episodes: crashes, restarts and waits in one
+group.
 
-**The rule**: no step relies on a peer being up, or on a crash point being reached. An election or a sweep's own crash may
-come first.
+**The rule**: no step relies on a peer being up, or on a crash point being reached. An election or a sweep's own crash
+may come first.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from shardkv.tools.testkit.harness.workload import WorkloadClusterProtocol
 EPISODE_TIMEOUT_S = 60.0
 """The timeout for one episode, which usually takes a few seconds."""
 CRASH_POINT_GRACE_S = 0.5
-"""How long a step waits for its crash point after its work is done. A follower may get there later than the majority."""
+"""How long a step waits for its crash point after its work is done. A follower may get there later than the
+majority."""
 SLOW_DISK_DELAY_S = 0.15
 """The disk delay of the slow follower in `stop_during_a_save`. It is longer than a leadership transfer, and shorter
 than an election timeout."""
@@ -144,7 +146,8 @@ class ChurnedGroup:
                 self._started_last = peer
 
     async def stop_during_a_save(self, leader: str) -> None:
-        """Stop the leader cleanly, so that it hands over and the new term reaches a follower in the middle of a save."""
+        """Stop the leader cleanly, so that it hands over and the new term reaches a follower in the middle of a
+        save."""
         # A peer that has just restarted cannot take over, so the leader must choose another one.
         slow = self._started_last if self._started_last not in ("", leader) else self.follower(leader)
         async with self._healing_disks():
@@ -200,7 +203,8 @@ class ChurnedGroup:
 
     @asynccontextmanager
     async def long_logs(self) -> AsyncIterator[None]:
-        """Make the peers treat their logs as too long during the block, so that they compact them as in ordinary use."""
+        """Make the peers treat their logs as too long during the block, so that they compact them as in ordinary
+        use."""
         self._cluster._faults.lines.append(f"the logs of group {self._gid} count as too long, and flushes are slow")
         async with self._healing_disks():
             for peer in self.peers:

@@ -61,11 +61,11 @@ Side = str | Iterable[str]
 
 @explain_wrong_loop
 class Cluster(ABC):
-    """A test uses a `Cluster` to inject faults into peers, links and disks, and to wait until the peers have recovered. The
-    fixture `shardkv_both` starts one. It is also the base class of `ProcessCluster` and `SimCluster`.
+    """A test uses a `Cluster` to inject faults into peers, links and disks, and to wait until the peers have recovered.
+    The fixture `shardkv_both` starts one. It is also the base class of `ProcessCluster` and `SimCluster`.
 
-    Peers are named `server-GROUP-PEER`, and group 0 are the controllers. A call raises `ClusterError` if there is no such
-    peer or group, if the peer is not in the state that the call needs, or after `limit_s` seconds.
+    Peers are named `server-GROUP-PEER`, and group 0 are the controllers. A call raises `ClusterError` if there is no
+    such peer or group, if the peer is not in the state that the call needs, or after `limit_s` seconds.
     """
 
     def __init__(self) -> None:
@@ -73,7 +73,8 @@ class Cluster(ABC):
         self._cuts = Cuts()
         self._disk_faults: dict[str, DiskFaults] = {}
         self._failing: dict[str, Callable[[], bool]] = {}
-        """For each peer with an active `disk_error`, a function that tells whether one of its commits has failed yet."""
+        """For each peer with an active `disk_error`, a function that tells whether one of its commits has failed
+        yet."""
         self._adding: dict[int, trio.Lock] = {}
         self._service = True
         """Whether the peers of group 0 run the controllers' service. Otherwise they only store data."""
@@ -90,7 +91,8 @@ class Cluster(ABC):
 
     @abstractmethod
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that group."""
+        """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that
+        group."""
 
     @property
     @abstractmethod
@@ -126,35 +128,37 @@ class Cluster(ABC):
     def workload(
         self, *, limit_s: float = 30.0, reconfigure: bool = False
     ) -> AbstractAsyncContextManager[CheckingClients]:
-        """Run clients in the background that check the cluster's answers: `async with cluster.workload() as load`. While
-        the block runs, they read and write one key in each shard, and read the configuration. The keys begin with
+        """Run clients in the background that check the cluster's answers: `async with cluster.workload() as load`.
+        While the block runs, they read and write one key in each shard, and read the configuration. The keys begin with
         `workload-`, and stay afterwards.
 
         Leaving the block raises `AssertionError` if the history is not linearizable, an acknowledged write is lost, the
         configuration went back, or no operation succeeded. All shards and the controllers must answer within `limit_s`
         when the block begins (or it raises `ClusterError`), and again when it ends.
 
-        With `reconfigure=True`, the workload also moves shards between the groups, and repeats or abandons some of these
-        requests. It then fails unless each acknowledged change is in the controllers' history exactly once, each begun
-        change ends without another request, and at least one change could be checked, which needs two groups.
+        With `reconfigure=True`, the workload also moves shards between the groups, and repeats or abandons some of
+        these requests. It then fails unless each acknowledged change is in the controllers' history exactly once, each
+        begun change ends without another request, and at least one change could be checked, which needs two groups.
 
-        It also fails if a change in the block has left no history or outcome, or a shard at another member than its owner.
+        It also fails if a change in the block has left no history or outcome, or a shard at another member than its
+        owner.
         """
         return self._faults.require_async_with("workload", partial(checking_clients, self, limit_s, reconfigure))
 
     async def churn(self, gid: int, *, seed: int | None = None) -> list[str]:
         """Take a group through the usual faults that its peers must recover from, under a `workload` of its own.
 
-        Return those of these events that really happened: "election during a change", "crash of all", "dropped entries",
-        "compaction", "snapshot installed", "lost data" and "change of members". The first needs two groups in the
-        configuration. A group of fewer than three peers gets no dropped entries, installed snapshot or lost data.
+        Return those of these events that really happened: "election during a change", "crash of all", "dropped
+        entries", "compaction", "snapshot installed", "lost data" and "change of members". The first needs two groups in
+        the configuration. A group of fewer than three peers gets no dropped entries, installed snapshot or lost data.
 
-        `seed` draws their order, their victims, and the points at which peers crash. By default it is the test's seed. The
-        call also moves shards, and pauses another group for a moment. Afterwards the same peers run, and have caught up.
+        `seed` draws their order, their victims, and the points at which peers crash. By default it is the test's seed.
+        The call also moves shards, and pauses another group for a moment. Afterwards the same peers run, and have
+        caught up.
 
-        Raises `AssertionError` if the cluster answers wrongly or does not recover, and `ClusterError` if a peer of the group
-        does not run, or a link or disk has a fault. A `ProcessCluster` needs `cuts=True`. Meanwhile, cause no faults and do
-        not change the configuration. A call that is cancelled may leave peers down.
+        Raises `AssertionError` if the cluster answers wrongly or does not recover, and `ClusterError` if a peer of the
+        group does not run, or a link or disk has a fault. A `ProcessCluster` needs `cuts=True`. Meanwhile, cause no
+        faults and do not change the configuration. A call that is cancelled may leave peers down.
         """
         __tracebackhide__ = True
         self._check_group_exists(gid)
@@ -186,8 +190,8 @@ class Cluster(ABC):
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
         """Wait until group `gid` has a leader, and return that peer's name.
 
-        A leader does not count if it is paused, or if `isolate` or `partition` has cut it off from a majority of its group.
-        With `shardkv_both`, that majority must also be running. Raises `ClusterError` after `limit_s` seconds.
+        A leader does not count if it is paused, or if `isolate` or `partition` has cut it off from a majority of its
+        group. With `shardkv_both`, that majority must also be running. Raises `ClusterError` after `limit_s` seconds.
         """
         __tracebackhide__ = True
         if not (self._faults.strict or any(self._cuts)):
@@ -240,11 +244,11 @@ class Cluster(ABC):
     async def _wait_until_stored(
         self, gids: Sequence[int], late: list[str], *, leaders_only: bool = False
     ) -> dict[int, str]:
-        """Wait until the running peers of these groups have stored all that their leader's log holds now. Return the name
-        of each group's leader. Peers that cannot reach the leader are ignored.
+        """Wait until the running peers of these groups have stored all that their leader's log holds now. Return the
+        name of each group's leader. Peers that cannot reach the leader are ignored.
 
-        With `leaders_only`, wait only until each group has a leader. The list `late` is kept filled with sentences that say
-        what is still missing, so that the caller can report them after a timeout.
+        With `leaders_only`, wait only until each group has a leader. The list `late` is kept filled with sentences that
+        say what is still missing, so that the caller can report them after a timeout.
         """
         goals: dict[tuple[int, ...], int] = {}
         while True:
@@ -286,8 +290,8 @@ class Cluster(ABC):
             await self._stop(name)
 
     async def power_cut(self, name: str) -> None:
-        """Cut the power of one peer. Unlike after `kill`, the other peers see no connection close and hear only silence. No
-        write to the peer's log or state is torn or undone."""
+        """Cut the power of one peer. Unlike after `kill`, the other peers see no connection close and hear only
+        silence. No write to the peer's log or state is torn or undone."""
         __tracebackhide__ = True
         with self._injecting_fault("power_cut", name, is_up=True):
             self._faults.record_kill([name], DOWN_REASON_POWER_CUT)
@@ -306,11 +310,12 @@ class Cluster(ABC):
         return names
 
     async def start(self, name: str, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
-        """Start a peer that is down, with the data on its disk. The call returns when the peer runs, or when it has crashed
-        at a point that `crash_at` has set. Outside of `shardkv_both`, a process that does not start raises `ProcessError`.
+        """Start a peer that is down, with the data on its disk. The call returns when the peer runs, or when it has
+        crashed at a point that `crash_at` has set. Outside of `shardkv_both`, a process that does not start raises
+        `ProcessError`.
 
-        A peer that `remove_peer` has removed starts from its old disk and settings, as a forgotten machine would. It does not
-        become a member again, and exits when it learns of its removal.
+        A peer that `remove_peer` has removed starts from its old disk and settings, as a forgotten machine would. It
+        does not become a member again, and exits when it learns of its removal.
         """
         __tracebackhide__ = True
         if isinstance(name, str) and name in self._removed and not self._has_ended:
@@ -342,9 +347,9 @@ class Cluster(ABC):
     def crash_at(
         self, name: str, point: str, *, occurrence: int = 1, limit_s: float = REACH_CRASH_POINT_TIMEOUT_S
     ) -> AbstractAsyncContextManager[None]:
-        """Make a peer die, as by `kill -9`, when it reaches a named point in its code: `async with cluster.crash_at(name,
-        point)`. `docs/testing/crash-points.md` lists the points. Leaving the block waits until the peer has crashed, at
-        most `limit_s` seconds.
+        """Make a peer die, as by `kill -9`, when it reaches a named point in its code:
+        `async with cluster.crash_at(name, point)`. `docs/testing/crash-points.md` lists the points. Leaving the block
+        waits until the peer has crashed, at most `limit_s` seconds.
 
         The peer dies when it reaches the point for the `occurrence`-th time, counted from this call, or from the peer's
         latest start if it is started inside the block. The peer may be down now: then `start` it in the block. It may
@@ -401,15 +406,15 @@ class Cluster(ABC):
     # --- cuts --------------------------------------------------------------------------------------------------------
 
     def isolate(self, name: str) -> None:
-        """Cut the links between one peer and all other peers, until `heal` is called. This includes peers that are added
-        later. Clients still reach the peer."""
+        """Cut the links between one peer and all other peers, until `heal` is called. This includes peers that are
+        added later. Clients still reach the peer."""
         __tracebackhide__ = True
         with self._injecting_fault("isolate", name):
             self._cut(self._cuts._replace(isolated=(*self._cuts.isolated, name)))
 
     def partition(self, *sides: Iterable[str]) -> None:
-        """Split the network: peers on different sides cannot reach each other, until `heal` or the next `partition`. Each
-        side is one peer's name or several names. Clients, and peers that are on no side, still reach all peers."""
+        """Split the network: peers on different sides cannot reach each other, until `heal` or the next `partition`.
+        Each side is one peer's name or several names. Clients, and peers that are on no side, still reach all peers."""
         __tracebackhide__ = True
         parts = self._parse_sides("a partition needs two or more sides", sides)
         with self._injecting_fault(f"partition {' | '.join(map(', '.join, parts))}", parts[0][0], named=False):
@@ -417,9 +422,9 @@ class Cluster(ABC):
             self._cut(self._cuts._replace(sides=parts))
 
     def cut_one_way(self, sources: Side, targets: Side) -> None:
-        """Drop the messages that the peers `sources` send to the peers `targets`, until `heal` is called. Each argument is
-        one name or several. Messages in the other direction still arrive, until their connection times out after a few
-        seconds, as behind a firewall."""
+        """Drop the messages that the peers `sources` send to the peers `targets`, until `heal` is called. Each argument
+        is one name or several. Messages in the other direction still arrive, until their connection times out after a
+        few seconds, as behind a firewall."""
         __tracebackhide__ = True
         senders, receivers = self._parse_sides("a one-way cut needs two sides", (sources, targets))
         with self._injecting_fault(
@@ -428,8 +433,8 @@ class Cluster(ABC):
             self._add_link_delays([(sender, receiver, inf) for sender in senders for receiver in receivers])
 
     def slow_link(self, one: Side, other: Side, delay_s: float = 0.2) -> None:
-        """Delay the messages between the peers `one` and the peers `other` by `delay_s` in each direction, until `heal` is
-        called. Each side is one name or several. A later call replaces the delay of the same link."""
+        """Delay the messages between the peers `one` and the peers `other` by `delay_s` in each direction, until `heal`
+        is called. Each side is one name or several. A later call replaces the delay of the same link."""
         __tracebackhide__ = True
         first_side, second_side = self._parse_sides("a slow link needs two sides", (one, other))
         _check_delay(delay_s)
@@ -466,8 +471,8 @@ class Cluster(ABC):
     # --- disks -------------------------------------------------------------------------------------------------------
 
     async def slow_disk(self, name: str, delay_s: float = 0.2) -> None:
-        """Make each commit to a peer's disk take `delay_s` longer, until `heal_disk` is called. A peer exits if a write to
-        its log takes 5 s."""
+        """Make each commit to a peer's disk take `delay_s` longer, until `heal_disk` is called. A peer exits if a write
+        to its log takes 5 s."""
         __tracebackhide__ = True
         _check_delay(delay_s)
         with self._injecting_fault(f"slow_disk {name} by {delay_s:g} s", name, named=False):
@@ -475,8 +480,8 @@ class Cluster(ABC):
             await self._break_disk(name, delay_s=delay_s)
 
     async def disk_full(self, name: str) -> None:
-        """Leave no free space on the disk of a peer, until `heal_disk` is called. The call returns when the peer and its
-        leader have noticed.
+        """Leave no free space on the disk of a peer, until `heal_disk` is called. The call returns when the peer and
+        its leader have noticed.
 
         A leader whose disk is full hands its leadership over. While no majority of the group has space, puts raise
         `Unavailable`, and deletes still work.
@@ -486,9 +491,9 @@ class Cluster(ABC):
             await self._break_disk(name, is_full=True)
 
     async def disk_error(self, name: str) -> None:
-        """Make each commit to the disk of a running peer fail, until `heal_disk` is called. The peer therefore exits when
-        it next writes. If it never writes, the fault has had no effect, and a test that uses the fixture `shardkv_both`
-        fails for that reason."""
+        """Make each commit to the disk of a running peer fail, until `heal_disk` is called. The peer therefore exits
+        when it next writes. If it never writes, the fault has had no effect, and a test that uses the fixture
+        `shardkv_both` fails for that reason."""
         __tracebackhide__ = True
         with self._injecting_fault("disk_error", name, is_up=True):
             has_failed = self._watch_disk_error(name)
@@ -498,9 +503,9 @@ class Cluster(ABC):
                 self._faults.checks.append(self._untriggered_disk_errors)
 
     async def heal_disk(self, name: str, limit_s: float = REACH_CRASH_POINT_TIMEOUT_S) -> None:
-        """Repair the disk of a peer: end its `slow_disk`, `disk_full` and `disk_error`. After `disk_error`, the call first
-        waits until a write has failed and the peer is down, at most `limit_s` seconds. The test must then `start` the peer.
-        """
+        """Repair the disk of a peer: end its `slow_disk`, `disk_full` and `disk_error`. After `disk_error`, the call
+        first waits until a write has failed and the peer is down, at most `limit_s` seconds. The test must then `start`
+        the peer."""
         __tracebackhide__ = True
         with self._injecting_fault("heal_disk", name):
             if name not in self._disk_faults:
@@ -530,8 +535,8 @@ class Cluster(ABC):
         await self._set_disk(name, self._disk_faults.get(name, DiskFaults())._replace(**faults))
 
     async def _set_disk(self, name: str, faults: DiskFaults) -> None:
-        """Replace the faults of a peer's disk with `faults`. If that fills or frees the disk, wait until the peer and its
-        leader have noticed. A real peer checks its free space once a second."""
+        """Replace the faults of a peer's disk with `faults`. If that fills or frees the disk, wait until the peer and
+        its leader have noticed. A real peer checks its free space once a second."""
         __tracebackhide__ = True
         was_full = self._disk_faults.get(name, DiskFaults()).is_full
         self._put_disk_faults(
@@ -562,8 +567,8 @@ class Cluster(ABC):
     async def damage(self, name: str, *, part: Literal["log", "state"] = "log") -> None:
         """Flip a bit in the last log entry of a peer that is down, so that its checksum fails as after a torn write.
 
-        With `part="state"`, flip one in its stored state instead: in a controller's configuration, or if the peer stores
-        none, in the record of its last applied entry.
+        With `part="state"`, flip one in its stored state instead: in a controller's configuration, or if the peer
+        stores none, in the record of its last applied entry.
         """
         __tracebackhide__ = True
         if part not in ("log", "state"):
@@ -587,9 +592,9 @@ class Cluster(ABC):
     async def replace(self, name: str, limit_s: float = REPLACE_TIMEOUT_S) -> None:
         """Give a peer that is down an empty disk and start it, as `shardkv peer replace` does.
 
-        A majority of the peer's group must agree without it; otherwise the peer keeps its old disk. The call waits until
-        the peer has caught up and may vote, unless another fault prevents that. The new disk has none of the old disk's
-        faults.
+        A majority of the peer's group must agree without it; otherwise the peer keeps its old disk. The call waits
+        until the peer has caught up and may vote, unless another fault prevents that. The new disk has none of the old
+        disk's faults.
         """
         __tracebackhide__ = True
         if name in self._failing:  # the peer may not have exited yet
@@ -611,18 +616,19 @@ class Cluster(ABC):
 
     @abstractmethod
     async def disks(self) -> Disks:
-        """Open the disks of all peers for reading, and return them as a `shardkv.disks.Disks`. The disks of simulated peers
-        are copies, made at the time of the call."""
+        """Open the disks of all peers for reading, and return them as a `shardkv.disks.Disks`. The disks of simulated
+        peers are copies, made at the time of the call."""
 
     async def disk(self, name: str) -> Peer:
-        """Open the disk of one peer for reading, whether the peer runs or not, and return it as a `shardkv.disks.Peer`. The
-        disk of a simulated peer is a copy, so call this again to see later changes. Raises `shardkv.disks.DiskError`."""
+        """Open the disk of one peer for reading, whether the peer runs or not, and return it as a `shardkv.disks.Peer`.
+        The disk of a simulated peer is a copy, so call this again to see later changes. Raises
+        `shardkv.disks.DiskError`."""
         self._check_peer_exists(name)
         return await self._disk(name)
 
     async def stored_config(self, name: str) -> ShardConfig:
-        """Return the configuration that the controller `name` would recover from its own disk, whether it runs or is dead.
-        Only the disk is read, and no peer is asked. A running peer may take two seconds to store that a change is
+        """Return the configuration that the controller `name` would recover from its own disk, whether it runs or is
+        dead. Only the disk is read, and no peer is asked. A running peer may take two seconds to store that a change is
         committed.
 
         Raises `ClusterError` if `name` is not a controller, if its disk has no readable configuration, if the disk is
@@ -649,9 +655,9 @@ class Cluster(ABC):
     # --- members -----------------------------------------------------------------------------------------------------
 
     async def add_peer(self, gid: int, limit_s: float = CLUSTER_START_TIMEOUT_S) -> str:
-        """Add a new peer to a group and start it, as `shardkv peer add` does. Wait until it has become a voter, and return
-        its name. The new peer gets the group's next number, never that of an earlier peer. If it crashes at a point that
-        `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`."""
+        """Add a new peer to a group and start it, as `shardkv peer add` does. Wait until it has become a voter, and
+        return its name. The new peer gets the group's next number, never that of an earlier peer. If it crashes at a
+        point that `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`."""
         __tracebackhide__ = True
         self._check_group_exists(gid)
         with self._injecting_fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
@@ -668,8 +674,8 @@ class Cluster(ABC):
         return peer_name(gid, 1 + max((peer for group, peer in used if group == gid), default=-1))
 
     async def remove_peer(self, name: str, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
-        """Remove a peer from its group, as `shardkv peer remove` does, whether the peer runs or not. The peer exits, and is
-        no longer in `addresses`. The group refuses if it would have no working majority without the peer."""
+        """Remove a peer from its group, as `shardkv peer remove` does, whether the peer runs or not. The peer exits,
+        and is no longer in `addresses`. The group refuses if it would have no working majority without the peer."""
         __tracebackhide__ = True
         with self._injecting_fault("remove_peer", name), self._changing_members(f"{name} was not removed", limit_s):
             await self._remove_peer(name)
@@ -723,9 +729,9 @@ class Cluster(ABC):
         """Wrap the code that injects one fault, in a `with` block: check that the fault is possible, and record it for
         the test's report.
 
-        The peer `name` must exist. It must be up if `is_up` is true, and down if `is_up` is false. `call` is the fault's
-        text in the report, such as "kill", and is followed by the peer's name if `named` is true. If the block raises,
-        the report marks the fault as not finished.
+        The peer `name` must exist. It must be up if `is_up` is true, and down if `is_up` is false. `call` is the
+        fault's text in the report, such as "kill", and is followed by the peer's name if `named` is true. If the block
+        raises, the report marks the fault as not finished.
         """
         __tracebackhide__ = True
         self._check_peer_exists(name)
@@ -765,7 +771,8 @@ class Cluster(ABC):
 
     @abstractmethod
     async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
-        """Ask these running peers for their role and log positions. Peers that do not answer are left out of the result."""
+        """Ask these running peers for their role and log positions. Peers that do not answer are left out of the
+        result."""
 
     @abstractmethod
     async def _leader(self, gid: int, limit_s: float) -> str:
@@ -789,8 +796,8 @@ class Cluster(ABC):
 
     @abstractmethod
     async def _flush_now(self, gids: Sequence[int]) -> None:
-        """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for their
-        timers."""
+        """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for
+        their timers."""
 
     @abstractmethod
     async def _start(self, name: str, limit_s: float) -> None: ...

@@ -16,7 +16,8 @@ from shardkv.tools.testkit.harness.kept_connections import connections_to
 
 
 class _PinnedCaller(ControllerCaller):
-    """A caller that sends every request to one controller, whatever replies say about the leader or other controllers."""
+    """A caller that sends every request to one controller, whatever replies say about the leader or other
+    controllers."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in ("addresses", "likely_leader") or name not in vars(self):

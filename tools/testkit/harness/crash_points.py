@@ -38,8 +38,8 @@ def format_sweep_reason(point: str) -> str:
 
 
 def format_down_peers(down: dict[str, str]) -> list[str]:
-    """Return the first lines of a failed test's report: one for each peer that is down. `down` maps a peer's name to the
-    reason."""
+    """Return the first lines of a failed test's report: one for each peer that is down. `down` maps a peer's name to
+    the reason."""
     return [f"{name} is down: {why}" for name, why in sorted(down.items())]
 
 

@@ -20,8 +20,8 @@ FAULT_CALLS_BY_FINDING = {
 
 
 def unexpected_disk_findings(disks: Callable[[], AbstractContextManager[Path]], calls: Sequence[str]) -> list[str]:
-    """Describe each fault in the directory that `disks()` provides, except those that the test has ordered. `calls` are the
-    lines of its fault log. If the disks cannot be judged, say that instead: never raise or warn."""
+    """Describe each fault in the directory that `disks()` provides, except those that the test has ordered. `calls` are
+    the lines of its fault log. If the disks cannot be judged, say that instead: never raise or warn."""
     try:
         with warnings.catch_warnings(action="ignore"), disks() as folder:
             findings = judge([folder]).findings

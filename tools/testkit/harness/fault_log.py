@@ -47,8 +47,8 @@ def calling_source() -> str:
 
 
 class TimedLines(list[str]):
-    """A list of lines that keeps when each was appended, in `times_ms`, and from which place in the test, in `sources`. A
-    line that is replaced keeps both."""
+    """A list of lines that keeps when each was appended, in `times_ms`, and from which place in the test, in `sources`.
+    A line that is replaced keeps both."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -83,8 +83,8 @@ class FaultLog:
         self.remarks: list[str] = []
         """Sentences for the summary of the test, whether it passes or fails."""
         self.checks: list[Callable[[], Iterable[str]]] = []
-        """Functions to call at the end of the test. Each returns a sentence for every fault that had no effect, and reports
-        a fault only once."""
+        """Functions to call at the end of the test. Each returns a sentence for every fault that had no effect, and
+        reports a fault only once."""
         self.missed: list[str] = []
         """Mistakes that could not be raised where they were noticed. `take_unreported_mistakes` reports them."""
         self._blocks: dict[object, str] = {}
@@ -97,7 +97,8 @@ class FaultLog:
         )
 
     def report_mistakes(self, mistakes: Iterable[str]) -> None:
-        """Report the mistakes, if any, one sentence each: raise `WrongCall` if the log is strict, and warn otherwise."""
+        """Report the mistakes, if any, one sentence each: raise `WrongCall` if the log is strict, and warn
+        otherwise."""
         __tracebackhide__ = True
         if (text := "\n".join(mistakes)) and self.strict:
             raise WrongCall(text)
@@ -107,7 +108,8 @@ class FaultLog:
     def take_unreported_mistakes(self) -> list[str]:
         """Return the mistakes that have not been reported yet, one sentence each.
 
-        Call it when the test has ended: only then is it certain that a call will never be awaited or a block never entered.
+        Call it when the test has ended: only then is it certain that a call will never be awaited or a block never
+        entered.
         """
         mistakes = [*self.missed, *self._blocks.values()]
         self.missed.clear()
@@ -117,8 +119,8 @@ class FaultLog:
     def require_async_with(
         self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]
     ) -> AbstractAsyncContextManager[T]:
-        """Wrap the context manager that `make()` builds, so that it counts as a mistake if the test never enters it with
-        `async with`. `name` is the function that the test has called, for the message."""
+        """Wrap the context manager that `make()` builds, so that it counts as a mistake if the test never enters it
+        with `async with`. `name` is the function that the test has called, for the message."""
         blocks, key = self._blocks, object()
         caller = sys._getframe(2)
         blocks[key] = f"{name}() had no effect: it needs `async with` ({caller.f_code.co_filename}:{caller.f_lineno})"

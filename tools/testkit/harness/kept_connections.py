@@ -1,7 +1,7 @@
 """Connections to real peers, which the test kit's calls share during a churn.
 
-A handshake costs several times as much as a call. Outside a churn each call still connects by itself, because a test may
-make it in any event loop.
+A handshake costs several times as much as a call. Outside a churn each call still connects by itself, because a test
+may make it in any event loop.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ _SHARED_RPC_CLIENT: ContextVar[RpcClient | None] = ContextVar("kept connections"
 async def keeping_connections(manifest: Manifest) -> AsyncIterator[None]:
     """Make `connections_to` return one shared client, in this task and in those that it starts in the block.
 
-    The test's other tasks do not get it, because their calls could outlast the block. The block may use only this cluster.
+    The test's other tasks do not get it, because their calls could outlast the block. The block may use only this
+    cluster.
     """
     async with network(manifest.cluster, manifest.token) as rpc:
         before = _SHARED_RPC_CLIENT.set(rpc)

@@ -15,8 +15,8 @@ from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_STOPPED, form
 class PeerExit(NamedTuple):
     """One exit of a peer: when it happened and why.
 
-    `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test had
-    set.
+    `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test
+    had set.
     """
 
     time_ms: int
@@ -31,8 +31,8 @@ class _ProcessLog(NamedTuple):
 
     `events` are the structured lines, and `text` the others, such as those of a traceback.
 
-    `after` and `upto` are byte offsets that match this part to a process that the test has started. When that process was
-    started, the file's size was above `after` and at most `upto`.
+    `after` and `upto` are byte offsets that match this part to a process that the test has started. When that process
+    was started, the file's size was above `after` and at most `upto`.
     """
 
     after: int
@@ -59,10 +59,10 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
         ordered_end = next(orders, "")
         last = {event["event"]: event for event in run.events}
         time_ms = int(run.events[-1].get("time", 0))
-        # A peer logs "failpoint" before a planned crash, "error" before it exits with a message, and "stopped" at a clean
-        # end. It also logs tracebacks of tasks whose failure it survives. So a traceback is not the cause if the peer then
-        # stopped cleanly, or lived until the test killed it. But a stop by the test runs the peer's shutdown, in which a
-        # bug can still strike.
+        # A peer logs "failpoint" before a planned crash, "error" before it exits with a message, and "stopped" at a
+        # clean end. It also logs tracebacks of tasks whose failure it survives. So a traceback is not the cause if the
+        # peer then stopped cleanly, or lived until the test killed it. But a stop by the test runs the peer's shutdown,
+        # in which a bug can still strike.
         if "failpoint" in last:
             yield PeerExit(time_ms, process.name, format_crash_reason(last["failpoint"]["point"]), is_planned=True)
         elif (text := _traceback(run)) and ordered_end in ("", DOWN_REASON_STOPPED) and "stopped" not in last:

@@ -80,11 +80,11 @@ T = TypeVar("T")
 @with_old_members
 @explain_wrong_loop
 class ProcessCluster(Cluster):
-    """A `ProcessCluster` runs a cluster of real processes on this machine, for a test. It runs inside a `with` or `async
-    with` block, and all its processes end with the block, or when the test's process is killed.
+    """A `ProcessCluster` runs a cluster of real processes on this machine, for a test. It runs inside a `with` or
+    `async with` block, and all its processes end with the block, or when the test's process is killed.
 
-    It has the calls of `Cluster`, and `up(cluster.layout)` starts all peers that are down. Most calls are async: without
-    `async`, use `cluster.run(cluster.kill, "server-1-0")`.
+    It has the calls of `Cluster`, and `up(cluster.layout)` starts all peers that are down. Most calls are async:
+    without `async`, use `cluster.run(cluster.kill, "server-1-0")`.
     """
 
     def __init__(self, folder: Path, *, cuts: bool = False, **layout: Any) -> None:
@@ -106,11 +106,13 @@ class ProcessCluster(Cluster):
         self._ends_with_test = False
         """Whether a block or a fixture will call `end`. Otherwise the peers may be meant to outlive this process."""
         self._owns_folder = False
-        """Whether `up` has succeeded since the last `end`. A directory that it refuses may hold somebody else's peers."""
+        """Whether `up` has succeeded since the last `end`. A directory that it refuses may hold somebody else's
+        peers."""
         self._turn = trio.Lock()
         self._traps: list[ProcessTrap] = []
         self._ended_by_test: dict[tuple[str, int], str] = {}
-        """How the test has ended each process, by the peer's name and the size of its log file at that process's start."""
+        """How the test has ended each process, by the peer's name and the size of its log file at that process's
+        start."""
         self._down_at_end: dict[str, str] | None = None
         self._ready_ms = self._end_ms = 0
         """The wall time at which the cluster's `with` block began, or 0 before that. `_end_ms` is the same for its
@@ -153,7 +155,8 @@ class ProcessCluster(Cluster):
         return trio.run(work, *args)
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that group."""
+        """Return the network address of each peer, by the peer's name. With `gid`, return only the peers of that
+        group."""
         if gid is not None and self._faults.strict:
             self._check_group_exists(gid)
         return self._local.addresses(gid)
@@ -174,7 +177,8 @@ class ProcessCluster(Cluster):
         return report
 
     def _lock_ports(self) -> None:
-        """Lock the ports that this object has not chosen: those of an existing folder, and of peers that a command added."""
+        """Lock the ports that this object has not chosen: those of an existing folder, and of peers that a command
+        added."""
         for address in self._local.addresses().values():
             self._port_locks.take(parse_address(address)[1])
 
@@ -248,8 +252,8 @@ class ProcessCluster(Cluster):
         self._ended_by_test.setdefault((name, process.log_start), DOWN_REASON_REMOVED)
 
     async def _flush_now(self, gids: Sequence[int]) -> None:
-        """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for their
-        timers.
+        """Ask the running peers of these groups to write their state to disk now, so that `settle` need not wait for
+        their timers.
 
         Nothing is asked while the controllers work on a change of the configuration or clean up after one. Otherwise
         `settle` could return between two of their steps.
@@ -403,8 +407,8 @@ class ProcessCluster(Cluster):
         return (self.folder, self._record(), self._faults.lines) if (self.folder / MANIFEST_FILE).exists() else None
 
     def _record(self, exits: Sequence[PeerExit] | None = None) -> ScenarioRecord:
-        """Return what the test has done up to the cluster's end, or up to now if it still runs. `exits` are those that the
-        test has not ordered."""
+        """Return what the test has done up to the cluster's end, or up to now if it still runs. `exits` are those that
+        the test has not ordered."""
         down = self._down() if self._down_at_end is None else self._down_at_end
         if exits is None:  # the other kinds cannot be told from the teardown any more, and the disks show the errors
             logged = (unexpected_exits(process, self._ended_by_test) for process in self._local.processes.values())

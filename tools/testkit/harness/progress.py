@@ -38,8 +38,8 @@ class Progress(NamedTuple):
 def leader_with_quorum(group: Mapping[str, Progress], reaches: Callable[[str, str], bool]) -> str | None:
     """Return the name of the leader that can reach a majority of voters in its own term, or None if there is none.
 
-    `group` has the Raft role, term and known voters of each of the group's running peers, by name. `reaches(a, b)` tells
-    whether the network connects two peers.
+    `group` has the Raft role, term and known voters of each of the group's running peers, by name. `reaches(a, b)`
+    tells whether the network connects two peers.
     """
     for name, progress in group.items():
         reachable = [
@@ -53,8 +53,8 @@ def leader_with_quorum(group: Mapping[str, Progress], reaches: Callable[[str, st
 
 
 def format_stored_progress(state: str, directory: Path) -> str:
-    """Describe a peer that does not answer, for a report: its `state` ("down", for example), and the term and log positions
-    that are stored in its `directory`."""
+    """Describe a peer that does not answer, for a report: its `state` ("down", for example), and the term and log
+    positions that are stored in its `directory`."""
     try:
         head = read_peer_summary(directory)
     except Unreadable as error:

@@ -18,17 +18,17 @@ SNAPSHOT_TIMEOUT_S = 30.0
 POLL_S = 0.01
 
 CompactFunction = Callable[[str, int, bool], Awaitable[tuple[bool, int]]]
-"""A function of this type calls `Node.compact_to(index, prepare)` on the peer with the given name. It returns whether the
-peer is done, and the index of the peer's last log entry."""
+"""A function of this type calls `Node.compact_to(index, prepare)` on the peer with the given name. It returns whether
+the peer is done, and the index of the peer's last log entry."""
 
 
 async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: CompactFunction, limit_s: float) -> None:
     """Make each running peer of group `gid` write a snapshot and compact its log, and wait until all have done so.
 
-    `running()` returns the names of the group's peers that are neither down nor paused, and `compact(name, index,
-    prepare)` asks one of them to compact its log up to `index`, or with `prepare` only whether it has applied that entry.
-    It returns whether that peer is done, and its last log index. Raises `ClusterError` if no peer runs, or after
-    `limit_s` seconds.
+    `running()` returns the names of the group's peers that are neither down nor paused, and
+    `compact(name, index, prepare)` asks one of them to compact its log up to `index`, or with `prepare` only whether it
+    has applied that entry. It returns whether that peer is done, and its last log index. Raises `ClusterError` if no
+    peer runs, or after `limit_s` seconds.
     """
     __tracebackhide__ = True
     if not (waiting := running()):
@@ -58,8 +58,8 @@ async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Co
 async def snapshot_processes(
     cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_TIMEOUT_S, left_out: Sequence[str] = ()
 ) -> None:
-    """Make the real processes of group `gid` write a snapshot and compact their logs, and wait until they have. Peers that
-    are down, paused or named in `left_out` are skipped."""
+    """Make the real processes of group `gid` write a snapshot and compact their logs, and wait until they have. Peers
+    that are down, paused or named in `left_out` are skipped."""
     __tracebackhide__ = True
 
     def running() -> list[str]:

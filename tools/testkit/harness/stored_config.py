@@ -31,8 +31,8 @@ def read_stored_config(directory: Path, cluster: bytes, shards: int) -> ShardCon
 
 
 def _why_no_config(info: dict[str, Any], name: str, cluster: bytes) -> str:
-    """Return why a directory cannot tell which configuration the peer `name` would recover, or "" if it can. `info` is what
-    `peer_info` has read from the directory, and `cluster` is the expected id of the cluster."""
+    """Return why a directory cannot tell which configuration the peer `name` would recover, or "" if it can. `info` is
+    what `peer_info` has read from the directory, and `cluster` is the expected id of the cluster."""
     owner, config = peer_name(info["gid"], info["peer"]), info["config_committed"]
     if (owner, info["cluster"]) != (name, cluster.hex()):
         return f"its directory is that of {owner} of cluster {info['cluster']}"

@@ -31,8 +31,8 @@ SHOWN_SETUP_EVENT_KINDS = ("leader", "in-force")
 
 
 def format_test_timeline(folder: Path, record: ScenarioRecord) -> list[str]:
-    """Return the lines of a failed test's timeline, which has what the test did and what its peers have recorded, such as
-    elections. `folder` holds the peers' directories."""
+    """Return the lines of a failed test's timeline, which has what the test did and what its peers have recorded, such
+    as elections. `folder` holds the peers' directories."""
     disk_events: list[Event] = []
     try:
         scope = discover_peers([folder])

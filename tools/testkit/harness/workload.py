@@ -43,7 +43,8 @@ OPERATIONS_PER_S = 100
 """All clients together do about this many operations per second, if the cluster answers at once."""
 CLIENT_DEADLINE_S = 10.0
 POLL_AND_RETRY_PAUSE_S = 0.1
-"""The clients wait this many seconds between two reads of the configuration, and before they repeat a failed operation."""
+"""The clients wait this many seconds between two reads of the configuration, and before they repeat a failed
+operation."""
 NO_SUCCESS_MESSAGE = "no operation of the workload succeeded"
 
 
@@ -70,8 +71,8 @@ class CheckingClients:
 
     def __init__(self, cluster: WorkloadClusterProtocol, clients: dict[str, Client]) -> None:
         self.succeeded = 0
-        """The number of gets and puts that have succeeded inside the block so far. If none has when the block ends, those
-        that began in it and succeed later count, unless the test has ended a fault in the block."""
+        """The number of gets and puts that have succeeded inside the block so far. If none has when the block ends,
+        those that began in it and succeed later count, unless the test has ended a fault in the block."""
         self._answered = 0
         """How many operations that began in the block have succeeded, even if only after the block's end."""
         self._ended_a_fault = False
@@ -85,7 +86,8 @@ class CheckingClients:
         self._newest: tuple[Routing, Op] | None = None
         """The newest configuration that any controller has returned, and the first read that returned it."""
         self._went_back: tuple[Op, ...] = ()
-        """If a read has returned an older configuration than an earlier read, this holds the first such pair of reads."""
+        """If a read has returned an older configuration than an earlier read, this holds the first such pair of
+        reads."""
         self._went_empty: tuple[Op, ...] = ()
         """The first pair of reads in which the later one found no configuration at all. That is legitimate if a rebuild
         follows."""
@@ -96,8 +98,8 @@ class CheckingClients:
         """The share of their usual rate at which the clients work."""
         self._changes_in_block = 0
         self._waits_for: set[int | None] = set()
-        """The shards that have not yet answered the operations at the workload's beginning or end. None stands for the read
-        of the configuration."""
+        """The shards that have not yet answered the operations at the workload's beginning or end. None stands for the
+        read of the configuration."""
         self._stopping, self._stopped = trio.Event(), trio.Event()
 
     @property
@@ -133,8 +135,8 @@ class CheckingClients:
         return result in ("ok", "no key")
 
     async def _read_configuration(self) -> bool:
-        """Ask every controller for the configuration, and note if one returns an older configuration than was read before.
-        Return whether any controller has answered."""
+        """Ask every controller for the configuration, and note if one returns an older configuration than was read
+        before. Return whether any controller has answered."""
         rpc, answers = self._clients["reader"]._router.rpc, []
 
         async def ask(name: str, address: str) -> None:
@@ -215,8 +217,8 @@ class CheckingClients:
         self._waits_for.remove(shard)
 
     async def _on_all_keys(self, *steps: tuple[str, str]) -> None:
-        """Do the `steps` in order on each key, and repeat each until it is answered. A step is a client's name and "get" or
-        "put".
+        """Do the `steps` in order on each key, and repeat each until it is answered. A step is a client's name and
+        "get" or "put".
 
         Meanwhile the configuration is read twice, so that the second round can reveal a controller that answers with an
         older configuration than the first round found.
@@ -229,8 +231,9 @@ class CheckingClients:
                 )
 
     async def _prepare(self, prefix: bytes) -> None:
-        """Choose one test key in each shard, beginning with `prefix`, then write it and read it back. This happens before
-        the test injects faults, so that the checks can notice if even the first fault loses an acknowledged write."""
+        """Choose one test key in each shard, beginning with `prefix`, then write it and read it back. This happens
+        before the test injects faults, so that the checks can notice if even the first fault loses an acknowledged
+        write."""
         await self._retry_until_answered(None, self._read_configuration)
         assert self._newest is not None
         routing, rpc = self._newest[0], self._clients["reader"]._router.rpc
@@ -285,8 +288,8 @@ class CheckingClients:
         return await self._change_check.run()
 
     def _check_finished(self, unfinished: str) -> None:
-        """Raise `AssertionError` if an answer was wrong, nothing succeeded, or `_finish` has left something `unfinished`.
-        Add a remark about what succeeded only after the block."""
+        """Raise `AssertionError` if an answer was wrong, nothing succeeded, or `_finish` has left something
+        `unfinished`. Add a remark about what succeeded only after the block."""
         __tracebackhide__ = True
         wrong, remarks = self._violations(), self._cluster._faults.remarks
         wrong += [violation for violation in self._findings.violations if violation not in wrong]
@@ -310,8 +313,8 @@ class CheckingClients:
     def _check_interrupted(self, error: BaseException) -> None:
         """Check the answers so far, when `error` has ended the workload's block early.
 
-        Raise `AssertionError` if they are wrong, or if the block was cancelled before any operation succeeded. Otherwise
-        add a remark to the test's summary.
+        Raise `AssertionError` if they are wrong, or if the block was cancelled before any operation succeeded.
+        Otherwise add a remark to the test's summary.
 
         The check is needed because the test may still pass: it may catch the error, or be cancelling a task.
         """
@@ -340,8 +343,8 @@ class CheckingClients:
         return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
     def _violations(self) -> list[str]:
-        """Check the recorded answers, and return a description of each violation: a history that is not linearizable, or a
-        configuration that went back. The offending operations are also added to the test's timeline."""
+        """Check the recorded answers, and return a description of each violation: a history that is not linearizable,
+        or a configuration that went back. The offending operations are also added to the test's timeline."""
         violations = [] if self._mover is None else [*self._mover.violations]
         step_back = self._config_regression()
         offending = [*step_back]
@@ -396,8 +399,8 @@ async def checking_clients(
 ) -> AsyncIterator[CheckingClients]:
     """Run the clients of `Cluster.workload` during the `async with` block.
 
-    At its end, raise `AssertionError` if their answers were wrong, for example not linearizable. The cluster has `limit_s`
-    seconds to answer at the beginning, and again at the end.
+    At its end, raise `AssertionError` if their answers were wrong, for example not linearizable. The cluster has
+    `limit_s` seconds to answer at the beginning, and again at the end.
     """
     __tracebackhide__ = True
     if type(limit_s) not in (int, float) or not limit_s > 0:

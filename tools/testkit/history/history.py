@@ -43,7 +43,8 @@ class BadHistory(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """One operation. `docs/reference/history-format.md` describes the fields. `end` is `FOREVER` if there was no answer.
+    """One operation. `docs/reference/history-format.md` describes the fields. `end` is `FOREVER` if there was no
+    answer.
 
     `value` is what the operation takes, and `answer` what it returned. A "get" has what it returned in `value`, though.
     """
@@ -88,7 +89,8 @@ class Op:
 
 
 class OpWithDroppedValue(Op):
-    """An operation whose result was passed to `History.end` as `value`, and was dropped: only a "get" stores it there."""
+    """An operation whose result was passed to `History.end` as `value`, and was dropped: only a "get" stores it
+    there."""
 
     __slots__ = ()
 
@@ -158,7 +160,8 @@ class History:
     ) -> int:
         """Record that a client has sent an operation at time `now`, and return its number for `end`.
 
-        `op` is its name, for example "put", and `value` is what it takes. `version` is the condition of a put or delete.
+        `op` is its name, for example "put", and `value` is what it takes. `version` is the condition of a put or
+        delete.
         """
         self._ops.append(Op(client, op, key_bytes(key), to_hashable(value), version, now))
         return len(self._ops) - 1
@@ -175,11 +178,11 @@ class History:
     ) -> None:
         """Record that the answer has come at time `now`.
 
-        `result` is "ok", "refused" (the object did not allow it), "maybe" (the outcome is unknown) or "failed" (it had no
-        effect). `answer` is what the operation returned; without it, that is not checked.
+        `result` is "ok", "refused" (the object did not allow it), "maybe" (the outcome is unknown) or "failed" (it had
+        no effect). `answer` is what the operation returned; without it, that is not checked.
 
-        An operation of a key/value store has "no key" or "mismatch" instead of "refused", and other arguments: `value` is
-        what a get has found, and `version` is the version that the answer named.
+        An operation of a key/value store has "no key" or "mismatch" instead of "refused", and other arguments: `value`
+        is what a get has found, and `version` is the version that the answer named.
         """
         op = self._ops[number]
         # The reply to a write may have an empty value.

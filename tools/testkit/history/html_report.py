@@ -136,7 +136,8 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     near = _ops_around_failure(ops, key)
     # The wrong operations are drawn even outside of the window. `stuck` are those that could not come next.
     shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:MAX_OPS_DRAWN_PER_KEY]]))
-    # There may be nothing to show: the verdict on transactions has the empty key, whatever keys they were recorded with.
+    # There may be nothing to show: the verdict on transactions has the empty key, whatever keys they were recorded
+    # with.
     begin = min((op.start for op in shown), default=0.0)
     end = max((op.end if op.end != FOREVER else op.start for op in shown), default=1.0)
     end = max(end, begin + 1e-6)  # the axis needs a length

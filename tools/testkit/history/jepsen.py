@@ -152,7 +152,8 @@ class EventConverter:
 
     def _invoke_argument(self, name: str, value: Any) -> Any:
         """Return the argument of an operation whose :invoke has `value`."""
-        # Only the model of keys and values needs bytes. What an operation that takes nothing begins with is a placeholder.
+        # Only the model of keys and values needs bytes. What an operation that takes nothing begins with is a
+        # placeholder.
         if not isinstance(self._model, VersionedModel):
             return None if name in self._model._without_value else value
         if name == "put" and value is None:
@@ -171,10 +172,10 @@ class EventConverter:
         if isinstance(self._model, VersionedModel):
             # This model has no `answer`: what a get has read belongs in `value`.
             return self._completed_kv_op(op, value)
-        # In Jepsen an operation that returns nothing echoes the value with which it began. A read of nil and a transaction
-        # whose lists were all empty look the same, but their values are answers. So is the nil of any operation that
-        # takes nothing (`_without_value`), such as a dequeue from an empty queue. Any other nil, also in place of a
-        # transaction's steps, means that no answer was recorded.
+        # In Jepsen an operation that returns nothing echoes the value with which it began. A read of nil and a
+        # transaction whose lists were all empty look the same, but their values are answers. So is the nil of any
+        # operation that takes nothing (`_without_value`), such as a dequeue from an empty queue. Any other nil, also in
+        # place of a transaction's steps, means that no answer was recorded.
         always_answers = op.op in (*self._model._without_value, *self._model.reads)
         if always_answers or (op.op == "txn" and value is not None):
             return replace(op, answer=value)

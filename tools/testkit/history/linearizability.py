@@ -48,7 +48,8 @@ NEVER_READ_VALUE_PLACEHOLDER = b"\0opaque"
 
 
 class HistoryBroken(AssertionError):
-    """A history is not what it should be, or the search took too long. The text shows the smallest part that is wrong."""
+    """A history is not what it should be, or the search took too long. The text shows the smallest part that is
+    wrong."""
 
     def __init__(self, verdict: Verdict) -> None:
         super().__init__(str(verdict))
@@ -59,12 +60,13 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     """Raise `HistoryBroken` unless the history is linearizable. That means: there is an order of all operations that
     explains every answer, and an operation that ended before another one began also comes before it.
 
-    `model` says what the object does; without one these are keys with values and versions, as in shardkv. An empty history
-    passes, so also assert that your clients got answers.
+    `model` says what the object does; without one these are keys with values and versions, as in shardkv. An empty
+    history passes, so also assert that your clients got answers.
 
-    Raises `ValueError` instead of passing if it would ignore the result of a read, or of an operation that the model does not
-    know. Other extra details are accepted unchecked. Without a `model`, an operation with another name than "get" or "delete"
-    counts as a put, so it must have a value to write."""
+    Raises `ValueError` instead of passing if it would ignore the result of a read, or of an operation that the model
+    does not know. Other extra details are accepted unchecked. Without a `model`, an operation with another name than
+    "get" or "delete" counts as a put, so it must have a value to write.
+    """
     ops = list(history)
     model = model or VersionedModel()
     ignored = next((f"{why} ({op})" for op in ops if (why := _why_ignored(op, model))), "")
@@ -192,7 +194,8 @@ MISSING_KEY_STATE = State(None, 0)
 
 
 class VersionedModel(Model):
-    """Keys with a value and a version: "get", "put" and "delete". `docs/reference/history-format.md` describes the answers.
+    """Keys with a value and a version: "get", "put" and "delete". `docs/reference/history-format.md` describes the
+    answers.
 
     `initial` has the value and the version of each key that exists at the beginning. With `jumps`, a put may give any
     greater version, as the first one after a restore does.
@@ -253,7 +256,8 @@ class VersionedModel(Model):
         known: list[CertainlyHappenedOp] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
         for op in ops:
-            # Leave out what has neither an effect nor an answer. `happened` is what the servers' logs tell, if anything.
+            # Leave out what has neither an effect nor an answer. `happened` is what the servers' logs tell, if
+            # anything.
             is_unanswered_get = op.op == "get" and op.result == "maybe"
             if op.result == "failed" or op.happened is False or is_unanswered_get:
                 continue
@@ -266,8 +270,8 @@ class VersionedModel(Model):
             elif op.result != "maybe":
                 known.append(CertainlyHappenedOp(op, op))
             elif witnesses:
-                # It happened before the first of these gets ended. If that was before its own start, `max` keeps the put
-                # possible, so that the search blames the get.
+                # It happened before the first of these gets ended. If that was before its own start, `max` keeps the
+                # put possible, so that the search blames the get.
                 first_seen = min(get.end for get in witnesses)
                 done = replace(op, result="ok", now=None, end=max(first_seen, op.start))
                 known.append(CertainlyHappenedOp(_with_inferred_version(done, witnesses, self._jumps), op))
@@ -466,7 +470,8 @@ class VersionedSearch(Search):
         return found
 
     def _mask_unread_value(self, state: State) -> State:
-        """Replace a value that nobody reads by `NEVER_READ_VALUE_PLACEHOLDER`, so that such states count as the same."""
+        """Replace a value that nobody reads by `NEVER_READ_VALUE_PLACEHOLDER`, so that such states count as the
+        same."""
         return (
             state
             if state.value is None or state.value in self.read

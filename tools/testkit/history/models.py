@@ -127,8 +127,8 @@ class RegisterModel(Model):
 
 
 class CounterModel(Model):
-    """A number, 0 at the beginning. "add" adds its value, or 1 if it has none, and returns the new number. "read" returns
-    the number."""
+    """A number, 0 at the beginning. "add" adds its value, or 1 if it has none, and returns the new number. "read"
+    returns the number."""
 
     initial = 0
     ops = ("add", "read")
@@ -152,8 +152,8 @@ class CounterModel(Model):
 
 
 class SetModel(Model):
-    """A set, empty at the beginning. "add" and "remove" take a member and return whether the set changed. "contains" returns
-    whether the member is there, and "read" returns all members."""
+    """A set, empty at the beginning. "add" and "remove" take a member and return whether the set changed. "contains"
+    returns whether the member is there, and "read" returns all members."""
 
     ops = ("add", "remove", "contains", "read")
     reads = ("contains", "read")
@@ -215,7 +215,8 @@ class SetModel(Model):
             is_unknown = op.result == "maybe" and op.happened is None
             # A member that was there from the beginning proves no add.
             if is_unknown and number in first_seen and not self.initial >> number & 1:
-                # If the member was seen before the add began, `max` keeps the add possible, so the search blames the read.
+                # If the member was seen before the add began, `max` keeps the add possible, so the search blames the
+                # read.
                 known.append(CertainlyHappenedOp(replace(op, result="ok", end=max(op.start, first_seen[number])), op))
             elif encoded is not op:
                 # The search compares bits, but the verdict shows members.
@@ -261,8 +262,8 @@ def _set_bit_indexes(bits: int) -> Iterator[int]:
 
 
 class QueueModel(Model):
-    """A queue: first in, first out. "enqueue" takes a value. "dequeue" removes the oldest value and returns it, or None if
-    the queue is empty."""
+    """A queue: first in, first out. "enqueue" takes a value. "dequeue" removes the oldest value and returns it, or None
+    if the queue is empty."""
 
     initial = ()
     ops = ("enqueue", "dequeue")
@@ -320,8 +321,8 @@ class QueueModel(Model):
 class QueuedInterval(NamedTuple):
     """The time that a unique value spent in the queue.
 
-    `enqueue` is its enqueue as the search uses it, and `recorded` is the same enqueue as it was recorded. `out_start` and
-    `out_end` are the times of its dequeue, or `FOREVER` if it has none.
+    `enqueue` is its enqueue as the search uses it, and `recorded` is the same enqueue as it was recorded. `out_start`
+    and `out_end` are the times of its dequeue, or `FOREVER` if it has none.
     """
 
     enqueue: Op
@@ -405,8 +406,8 @@ def _narrow_enqueue_times(intervals: Sequence[QueuedInterval]) -> Iterator[Certa
     latest_start = [*accumulate((interval.enqueue.start for interval in first_out_first), max)]
     left_before = 0  # how many values certainly left before this one
     for interval in sorted(intervals, key=lambda interval: interval.out_start):
-        # Equal times count as concurrent. The bound is defensive: the loop stops at `interval` itself, unless its dequeue was
-        # recorded with an end before its start.
+        # Equal times count as concurrent. The bound is defensive: the loop stops at `interval` itself, unless its
+        # dequeue was recorded with an end before its start.
         while left_before < len(intervals) and first_out_first[left_before].out_end < interval.out_start:
             left_before += 1
         start = max(interval.enqueue.start, latest_start[left_before - 1] if left_before else -FOREVER)
@@ -465,8 +466,8 @@ class Held(NamedTuple):
 class LockModel(Model):
     """A lock. "acquire" is refused if somebody has the lock, and "release" if somebody else has it or nobody.
 
-    The owner is the value of the operation, or the client if it has none. If "acquire" returns a number, that is a fencing
-    token: it must be greater than all tokens before.
+    The owner is the value of the operation, or the client if it has none. If "acquire" returns a number, that is a
+    fencing token: it must be greater than all tokens before.
     """
 
     initial = Held()

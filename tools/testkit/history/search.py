@@ -158,8 +158,8 @@ class Model:
 
     def apply(self, state: Any, op: Op) -> tuple[Any, Any] | None:
         """Do an operation: return the new state and the answer. Return None if the object refuses the operation in this
-        state; clients then record the result "refused", or the answer False. `op` has the fields `op` (the name), `value`
-        and `client`."""
+        state; clients then record the result "refused", or the answer False. `op` has the fields `op` (the name),
+        `value` and `client`."""
         raise NotImplementedError
 
     def _judge(self, history: Iterable[Op], *, steps_max: int = MAX_SEARCH_STEPS_PER_KEY) -> Verdict:
@@ -292,8 +292,8 @@ class CertainlyHappenedOp(NamedTuple):
     """An operation that certainly happened.
 
     `op` is the form that the search uses, whose time span may have been narrowed. If it ends before it begins, the
-    history is impossible. `recorded` is the operation as it was recorded. If several may come next, the search tries the
-    lowest `rank` first.
+    history is impossible. `recorded` is the operation as it was recorded. If several may come next, the search tries
+    the lowest `rank` first.
     """
 
     op: Op
@@ -458,7 +458,8 @@ class Search:
         return options
 
     def next_known_ops(self, low: int, bits: int) -> tuple[list[int], float]:
-        """Return the indexes of the known operations that may come next, and the time by which one must have happened."""
+        """Return the indexes of the known operations that may come next, and the time by which one must have
+        happened."""
         found: list[int] = []
         until = FOREVER
         starts, ends = self.starts, self.ends
@@ -485,7 +486,8 @@ class Search:
         return found if len(first) == len(found) else sorted(first.values())
 
     def _is_new(self, node: SearchNode) -> bool:
-        """Remember `node` and return True, unless its position was reached with the same or fewer unknown operations."""
+        """Remember `node` and return True, unless its position was reached with the same or fewer unknown
+        operations."""
         low, bits, counts, state = node
         used = self.relevant_counts(counts)
         known = self.seen.setdefault((low, bits, state), [])
@@ -558,7 +560,8 @@ class ConflictMinimizer:
         return self._minimize_answers(self.model, [], ops) if self._is_unexplainable(self.model, [], ops) else ()
 
     def _state_revealing_ops(self, ops: list[Op], until: float) -> list[tuple[Op, Any]]:
-        """Return the operations before `until` whose answers show the whole state, with that state, the latest first."""
+        """Return the operations before `until` whose answers show the whole state, with that state, the latest
+        first."""
         # A refusal or an unknown outcome shows no state. An anchor is taken as right, so it must not be stuck itself.
         shown = [(op, self.model._revealed_state(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
         return [(op, state) for op, state in shown if state is not IMPOSSIBLE]
@@ -576,7 +579,8 @@ class ConflictMinimizer:
         return (anchor, *self._minimize_answers(model, weak, facts))
 
     def _minimize_values(self) -> tuple[Op, ...]:
-        """Return a conflict with as few values as possible, if values do not influence each other. Otherwise return ()."""
+        """Return a conflict with as few values as possible, if values do not influence each other. Otherwise return
+        ()."""
         parts = {op: self.model._partition_value(op) for op in self.ops}
         values = [part for part in dict.fromkeys(parts.values()) if part is not NOT_TOLD]
 

@@ -70,7 +70,8 @@ class Step(NamedTuple):
 
 
 class ListRead(NamedTuple):
-    """A read of a list by transaction `number`. The first `others` elements are those that it had not appended itself."""
+    """A read of a list by transaction `number`. The first `others` elements are those that it had not appended
+    itself."""
 
     number: int
     key: Any
@@ -99,8 +100,8 @@ class Anomaly(NamedTuple):
 
 
 class AppendModel(Model):
-    """Lists that transactions append to and read. The operation is "txn". Its value is a list of steps: ["append", LIST,
-    ELEMENT] or ["r", LIST, null]. The answer has the same steps, with what was read instead of null.
+    """Lists that transactions append to and read. The operation is "txn". Its value is a list of steps: ["append",
+    LIST, ELEMENT] or ["r", LIST, null]. The answer has the same steps, with what was read instead of null.
 
     No element may be appended to a list twice. `initial` has the elements that lists have at the beginning, and
     `isolation` is what the transactions should be: "read uncommitted", "read committed", "snapshot isolation",
@@ -395,8 +396,8 @@ class _DependencyGraph:
         """Add the real-time order to the graph: a transaction that succeeded comes before each one that began after its
         end. `happened` are the numbers of the transactions that took effect.
 
-        An edge for each such pair would be too many. So each end gets a helper node, and these nodes form a chain in order
-        of time.
+        An edge for each such pair would be too many. So each end gets a helper node, and these nodes form a chain in
+        order of time.
         """
         begun = sorted(happened, key=lambda number: self.ops[number].start, reverse=True)
         moment: list[Edge] = []  # what follows the last end
@@ -567,7 +568,8 @@ class _DependencyGraph:
 def _strongly_connected_components(
     graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] | None = None
 ) -> Iterator[set[int]]:
-    """Yield groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
+    """Yield groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without
+    recursion)."""
     count = len(graph)
     index = [-1] * count  # the order in which the nodes were first visited
     low = [0] * count  # the lowest index on the stack that each node is known to reach

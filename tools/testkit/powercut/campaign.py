@@ -354,7 +354,8 @@ class PromiseTracker(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RecordedProgram:
-    """A recording, and how its states are checked. `target` names the program. `seed` decides which states are tried."""
+    """A recording, and how its states are checked. `target` names the program. `seed` decides which states are
+    tried."""
 
     target: str
     seed: int
@@ -424,8 +425,8 @@ def run_campaign(
 ) -> CampaignReport:
     """Check about `states` distinct crash states of `recorded`, or all if there are fewer, and return the report.
 
-    The files of each failed state are saved below `keep`. `on_result` is a progress callback, which receives the number of
-    distinct states so far.
+    The files of each failed state are saved below `keep`. `on_result` is a progress callback, which receives the number
+    of distinct states so far.
     """
     began = monotonic()
     recording = recorded.recording

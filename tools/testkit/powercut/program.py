@@ -151,8 +151,8 @@ def _describe_outside_writes(recording: Recording) -> tuple[str, ...]:
 
 
 def _describe_unrecorded_changes(recording: Recording, root: Path) -> tuple[str, ...]:
-    """Compare the real files under `root` with what the recording says they should be. If some differ, return a sentence
-    for the report's list of what was not tested; otherwise return nothing."""
+    """Compare the real files under `root` with what the recording says they should be. If some differ, return a
+    sentence for the report's list of what was not tested; otherwise return nothing."""
     disk = Disk()
     for step in recording.steps:
         disk.apply_step(step)
@@ -201,7 +201,8 @@ def _copy(folder: Path, root: Path) -> None:
     first: dict[tuple[int, int], str] = {}
 
     def copy(source: str, target: str) -> None:
-        """Copy one file. If another name of the same file has been copied already, make a hard link to that copy instead."""
+        """Copy one file. If another name of the same file has been copied already, make a hard link to that copy
+        instead."""
         status = Path(source).stat()
         if (other := first.setdefault((status.st_dev, status.st_ino), target)) == target:
             shutil.copy2(source, target)

@@ -253,7 +253,8 @@ class _Process:
         return _Process(self.folder, dict(self.files), set(self.close_on_exec), self.umask)
 
     def set(self, descriptor: int, opened: _OpenFile | None, close_on_exec: bool) -> None:
-        """Make `descriptor` refer to `opened`, or stop tracking it if that is None. `close_on_exec` means close-on-exec."""
+        """Make `descriptor` refer to `opened`, or stop tracking it if that is None. `close_on_exec` means
+        close-on-exec."""
         self.close(descriptor)
         if opened is not None:
             self.files[descriptor] = opened
@@ -288,8 +289,8 @@ def _affected_node(action: Action) -> int | None:
 
 
 def _device(path: str) -> int | None:
-    """Return the device number of the file system that holds `path`. If the path is gone, use its nearest existing parent.
-    Return None for a relative path."""
+    """Return the device number of the file system that holds `path`. If the path is gone, use its nearest existing
+    parent. Return None for a relative path."""
     for place in (Path(path), *Path(path).parents) if path.startswith("/") else ():
         with suppress(OSError):
             return place.stat().st_dev
@@ -438,7 +439,8 @@ class _RecordingBuilder:
             and "_NOFOLLOW" not in call.arguments
         )
         follows |= "AT_SYMLINK_FOLLOW" in call.arguments
-        # A descriptor that the trace has not shown has no path. The empty result counts as outside of the recorded folder.
+        # A descriptor that the trace has not shown has no path. The empty result counts as outside of the recorded
+        # folder.
         return self._resolve(f"{folder}/{text}", follows) if folder else ""
 
     def _resolve(self, path: str, follows_last: bool) -> str:
@@ -454,8 +456,9 @@ class _RecordingBuilder:
         raise BadTrace("the program used a loop of symbolic links")
 
     def _link_target(self, path: str, *, is_last: bool) -> str:
-        """Return where the symbolic link `path` points, or "" if it is not a link. Links outside of the recorded folder are
-        read as they are after the recording. `is_last` says that the link is the last part of the path being resolved."""
+        """Return where the symbolic link `path` points, or "" if it is not a link. Links outside of the recorded folder
+        are read as they are after the recording. `is_last` says that the link is the last part of the path being
+        resolved."""
         if self._is_inside(path):
             target = self._links.get(path) or self.targets.get(self._paths.get(path, -1), "")
             return "" if target == SOCKET_LINK_TARGET else target
@@ -470,7 +473,8 @@ class _RecordingBuilder:
         return self._links[path]
 
     def _file_of_fd_path(self, path: str) -> _OpenFile:
-        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_OpenFile` if it is not known."""
+        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_OpenFile` if it is not
+        known."""
         if not (match := _PROC_FD_PATH_PATTERN.fullmatch(path)):
             return _OpenFile()
         process = self._processes.get(int(match[1])) if match[1].isdigit() else self._process
@@ -550,7 +554,8 @@ class _RecordingBuilder:
         self._rename_in_processes(old, new)
         old_directory, old_name = source
         new_directory, new_name = target
-        # A `NameChanges` is an atomic change of one directory. A move between two takes one for each, which names the other.
+        # A `NameChanges` is an atomic change of one directory. A move between two takes one for each, which names the
+        # other.
         if old_directory == new_directory:
             return [NameChanges(old_directory, ((old_name, None), (new_name, node)))]
         return [

@@ -31,8 +31,8 @@ def torn_lengths(before_bytes: int, after_bytes: int) -> range:
 def lengths_to_try(before_bytes: int, after_bytes: int) -> tuple[list[int], bool]:
     """Return the file lengths to try for a call that changes the length from `before_bytes` to `after_bytes`.
 
-    The second result is False if there are more than `MAX_TORN_LENGTHS` possible lengths. The caller then reports the gap
-    `TOO_MANY_STATES_REMARK`.
+    The second result is False if there are more than `MAX_TORN_LENGTHS` possible lengths. The caller then reports the
+    gap `TOO_MANY_STATES_REMARK`.
     """
     ends = torn_lengths(before_bytes, after_bytes)
     return [*ends[:: max(len(ends) // MAX_TORN_LENGTHS, 1)], after_bytes], len(ends) <= MAX_TORN_LENGTHS

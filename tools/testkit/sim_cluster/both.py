@@ -73,9 +73,9 @@ class ClusterFactory:
         join: bool = True,
         lease_reads: bool = False,
     ) -> AbstractAsyncContextManager[Cluster]:
-        """`async with shardkv_both() as cluster` starts `ctrl_peers` controllers and `groups` groups of `replicas` peers,
-        and waits until they have settled. With `join=False`, group 1 has all shards, and the other groups wait to be
-        joined. The end of the block kills all peers. A test has one cluster. Raises `ClusterError`."""
+        """`async with shardkv_both() as cluster` starts `ctrl_peers` controllers and `groups` groups of `replicas`
+        peers, and waits until they have settled. With `join=False`, group 1 has all shards, and the other groups wait
+        to be joined. The end of the block kills all peers. A test has one cluster. Raises `ClusterError`."""
         layout = Layout(ctrl_peers, groups, replicas, shards=shards, join=join, lease_reads=lease_reads)
         return self._faults.require_async_with("shardkv_both", partial(self._run_cluster, layout))
 

@@ -408,8 +408,8 @@ class SimCluster(SimClusterFaultsBase):
         self._members_changed(group)
 
     def _all_know_controllers(self, controllers: set[str]) -> bool:
-        """Return whether every running peer of the shard groups knows these addresses of controllers. `shardkv peer remove`
-        waits for that too."""
+        """Return whether every running peer of the shard groups knows these addresses of controllers.
+        `shardkv peer remove` waits for that too."""
         replicas = (alive.replica for group in self._groups.values() for alive in group.peers.values())
         return all(controllers <= set(replica.controllers()) for replica in replicas if replica is not None)
 
@@ -433,8 +433,8 @@ class SimCluster(SimClusterFaultsBase):
             self._cut(self._cuts)
 
     def sweep_from_here(self) -> None:
-        """Tell `sim_cluster_sweep` that the test so far was preparation: it crashes only at points after the last such call.
-        Without that marker, this does nothing."""
+        """Tell `sim_cluster_sweep` that the test so far was preparation: it crashes only at points after the last such
+        call. Without that marker, this does nothing."""
         self._world._on_prepared()
 
     async def _begin(self, groups: int, *, join: bool = True) -> None:

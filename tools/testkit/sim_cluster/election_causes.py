@@ -1,6 +1,7 @@
 """Check that each simulated candidate records the true cause of its election.
 
-The check does not trust what the core remembers. It keeps its own record of the messages and reports that reached the core.
+The check does not trust what the core remembers. It keeps its own record of the messages and reports that reached the
+core.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from shardkv.raftlog.state import CoreState, Leader
 class ElectionCauseChecker:
     """A check that one peer records the true cause of each election that it starts, such as a timeout or a handover.
 
-    It keeps its own record of what has reached the peer, so it must see every input from the peer's start on. `state` is
-    the state of the peer's Raft core.
+    It keeps its own record of what has reached the peer, so it must see every input from the peer's start on. `state`
+    is the state of the peer's Raft core.
     """
 
     def __init__(self, state: CoreState) -> None:
@@ -26,15 +27,16 @@ class ElectionCauseChecker:
         self._without_lease: tuple[int, int] | None = None  # only such a leader can be counted as dead
 
     def unreachable(self, peer: int) -> None:
-        """Record that the watched peer has lost its connection to `peer` and has failed to connect again. If `peer` is its
-        leader, the true cause of its next election may be a dead leader."""
+        """Record that the watched peer has lost its connection to `peer` and has failed to connect again. If `peer` is
+        its leader, the true cause of its next election may be a dead leader."""
         self._unreachable |= self._leader == (self._state.term, peer) == self._without_lease
 
     def check(self, old_events: int, envelope: Envelope | None = None) -> None:
         """Raise `InvariantBroken` if the watched peer has just started an election and recorded a wrong cause for it.
 
-        Call this after each input to the peer's Raft core. `old_events` is how many events the core's list `state.events`
-        held before the input; only later ones are checked. `envelope` is the input if that was a message.
+        Call this after each input to the peer's Raft core. `old_events` is how many events the core's list
+        `state.events` held before the input; only later ones are checked. `envelope` is the input if that was a
+        message.
         """
         state, handing_over = self._state, None
         if isinstance(state.role, Leader):
@@ -60,8 +62,8 @@ class ElectionCauseChecker:
                     )
 
     def _true_cause(self, term: int, handed_over: bool) -> tuple[str, int | None]:
-        """Return the cause that the watched peer must record when it leaves `term` to start an election, and the id of that
-        term's leader (None if it knew none). `handed_over` says that the leader has told it to take over.
+        """Return the cause that the watched peer must record when it leaves `term` to start an election, and the id of
+        that term's leader (None if it knew none). `handed_over` says that the leader has told it to take over.
 
         If nothing justifies the election, the returned text says so, and matches no valid cause.
         """

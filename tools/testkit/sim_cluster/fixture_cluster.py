@@ -67,8 +67,8 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
     def _record_peer_exit(self, seen: set[BaseException], kind: str, _: float, name: str, *rest: object) -> None:
         """Listen to the trace of the peers, and record each crash that the test has not ordered directly.
 
-        Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer. `seen`
-        are the errors that were recorded before.
+        Most bugs of a peer end the whole simulation at once, but a failed assertion in a commit only ends that peer.
+        `seen` are the errors that were recorded before.
         """
         if kind != "crash" or (why := self._down().get(name)) in (
             None,
@@ -91,5 +91,6 @@ class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # t
             self._test_was_at = list(test.iter_await_frames())
 
     def _final_disks(self) -> AbstractContextManager[Path]:
-        """Copy the disks only for the duration of a block: a sweep would otherwise leave a copy for each of its runs."""
+        """Copy the disks only for the duration of a block: a sweep would otherwise leave a copy for each of its
+        runs."""
         return self._copies.temporary(self._raft_groups())

@@ -589,8 +589,8 @@ class SimGroup:
         return guarded
 
     def crash(self, *peers: int) -> None:
-        """Crash these peers, or without arguments all. What was not on disk is lost. Raises `ValueError` for a peer that the
-        group does not have."""
+        """Crash these peers, or without arguments all. What was not on disk is lost. Raises `ValueError` for a peer
+        that the group does not have."""
         if strangers := set(peers) - set(self.names):
             raise ValueError(f"group {self._gid} has no peer {min(strangers, key=str)!r}; it has {sorted(self.names)}")
         for peer in peers or tuple(self.peers):
@@ -611,7 +611,8 @@ class SimGroup:
             self.peers[peer].host.resume()
 
     def view(self, peer: int) -> ReadTxn:
-        """The tables of a peer that is up. They may be behind those of the leader. Read them before the next `await`."""
+        """The tables of a peer that is up. They may be behind those of the leader. Read them before the next
+        `await`."""
         return self.peers[peer].node.view
 
     def client(self) -> GroupClient:
@@ -646,8 +647,8 @@ returns. This is how a sweep finds the groups of a test."""
 def start_group(
     world: SimWorld | World, machine: Callable[[], StateMachine], peers: int = 3, *, gid: int = 1, **options: Any
 ) -> SimGroup:
-    """Start a group of peers that run your own state machine. `machine` is called for each start of a peer. `options` are
-    further arguments of `SimGroup`. The group begins at the newest level, as real peers do."""
+    """Start a group of peers that run your own state machine. `machine` is called for each start of a peer. `options`
+    are further arguments of `SimGroup`. The group begins at the newest level, as real peers do."""
     group = SimGroup(sim_world_of(world), gid, peers, machine, **{"level": HIGHEST_LEVEL, **options})
     group.start()
     for tell in CLUSTER_READY_CALLBACKS:

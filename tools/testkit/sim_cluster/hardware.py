@@ -67,8 +67,9 @@ class _SimDatabases(OpenDatabases):
 
 
 def restore_rescued_copy(world: SimWorld, host: str) -> None:
-    """Put a host's rescued copy back, as a real start does (`shardkv.peer.put_back`). Raises `CannotOpen` if the log in its
-    place is newer. Simulated disks have no files, so the marker and the single renames are left to the power cut tests."""
+    """Put a host's rescued copy back, as a real start does (`shardkv.peer.put_back`). Raises `CannotOpen` if the log in
+    its place is newer. Simulated disks have no files, so the marker and the single renames are left to the power cut
+    tests."""
     disks = world._disks
     if (saved := disks.get((host, "rescued/log"))) is None:
         return

@@ -1,7 +1,8 @@
 """Sweeps a test of a simulated cluster: one run finds the named points that its peers reach, and one more run for each
 occurrence crashes there. The seed leads each run to the same occurrence, and `PointSweepRun` checks that it did.
 
-By default, crashed peers restart in the same virtual instant, so a test never finds a peer down that it did not kill itself.
+By default, crashed peers restart in the same virtual instant, so a test never finds a peer down that it did not kill
+itself.
 """
 
 from __future__ import annotations

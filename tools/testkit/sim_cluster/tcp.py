@@ -1,9 +1,10 @@
-"""A simulated world on the hosts of a `World` (`shardkv.tools.testkit.world`): `TcpNetwork` takes the place of `SimNetwork`.
+"""A simulated world on the hosts of a `World` (`shardkv.tools.testkit.world`): `TcpNetwork` takes the place of
+`SimNetwork`.
 
 Each host has a machine there, with simulated sockets and files. Peers are the real ones
-(`shardkv.tools.testkit.sim_cluster.hardware`). So frames arrive in pieces, lost packets are sent again later, and a host
-that crashes leaves half-open connections. What happens to a machine happens to its peer, and the other way round. Disks,
-faults and checks are the same as in other worlds.
+(`shardkv.tools.testkit.sim_cluster.hardware`). So frames arrive in pieces, lost packets are sent again later, and a
+host that crashes leaves half-open connections. What happens to a machine happens to its peer, and the other way round.
+Disks, faults and checks are the same as in other worlds.
 """
 
 from __future__ import annotations

@@ -99,7 +99,8 @@ class SimWorld:
         nursery.start_soon(self.net.pump)
 
     def rng(self, *purpose: Any) -> Random:
-        """A new generator for one purpose. Different names give independent numbers, and the same name the same again."""
+        """A new generator for one purpose. Different names give independent numbers, and the same name the same
+        again."""
         return sub_rng(self.seed, *purpose)
 
     def note(self, text: str) -> None:
@@ -283,8 +284,8 @@ class Simulation:
     ) -> T:
         """Run `await body(world)` in virtual time. Returns what it returns, and raises what it raises.
 
-        `net` and `disk` say how slow and unreliable the network and the disks are. The rules of Raft are checked after each
-        step of each peer: if one is broken, the test fails at once.
+        `net` and `disk` say how slow and unreliable the network and the disks are. The rules of Raft are checked after
+        each step of each peer: if one is broken, the test fails at once.
         """
         __tracebackhide__ = True
         if trio.lowlevel.in_trio_run():

@@ -60,9 +60,9 @@ class CommandClient:
     async def call(self, command: bytes) -> bytes:
         """Send a command again and again until there is a reply, and return that.
 
-        The command takes effect exactly once. If the state machine has no sessions (`StateMachine.scope` returns None), it
-        takes effect at least once. `call` waits forever. To limit it, use `trio.move_on_after` or `trio.fail_after`; the
-        command may then have taken effect, or may still do so.
+        The command takes effect exactly once. If the state machine has no sessions (`StateMachine.scope` returns None),
+        it takes effect at least once. `call` waits forever. To limit it, use `trio.move_on_after` or `trio.fail_after`;
+        the command may then have taken effect, or may still do so.
 
         Raises `shardkv.Refused` if the command is too long or not allowed, or if all peers refuse the handshake; or
         `shardkv.Maybe`, if an earlier try may have taken effect.
@@ -83,8 +83,8 @@ class CommandClient:
     async def once(self, command: bytes) -> bytes:
         """Send a command to one peer, once, and return the reply.
 
-        Raises `shardkv.Unavailable` if the command has had no effect and never will, for example because the peer does not
-        lead. Raises `shardkv.Maybe` if the outcome is unknown.
+        Raises `shardkv.Unavailable` if the command has had no effect and never will, for example because the peer does
+        not lead. Raises `shardkv.Maybe` if the outcome is unknown.
         """
         asked = self._addresses[self._next_peer % len(self._addresses)]
         match await self._try_one_peer(plain(command)):

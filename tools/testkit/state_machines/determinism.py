@@ -51,9 +51,9 @@ def check_machine(machine: Callable[[], StateMachine], commands: Iterable[bytes]
     `machine` is the class, or a function that makes an object; it must be at the top of a module that can be imported.
     `commands` are executed in this order. Raises `AssertionError`, which names the first command whose outcome differs.
 
-    The check restarts the machine, and also replaces the tables under a running object, as a snapshot does. To reveal a cache
-    that goes stale, the commands must fill it, change what it holds, and then read it. The first 100 commands are tried most
-    thoroughly: each is executed up to 15 times, and each later one 5 times.
+    The check restarts the machine, and also replaces the tables under a running object, as a snapshot does. To reveal a
+    cache that goes stale, the commands must fill it, change what it holds, and then read it. The first 100 commands are
+    tried most thoroughly: each is executed up to 15 times, and each later one 5 times.
     """
     __tracebackhide__ = True
     found = list(commands)
@@ -93,8 +93,8 @@ def _executor_plans_missing_commands(commands: Sequence[bytes]) -> Iterator[Sequ
     for first in places[1:-1][:SNAPSHOT_SKIPS_EVERY_NTH_COMMAND]:
         missed = places[first::SNAPSHOT_SKIPS_EVERY_NTH_COMMAND]
         yield ["other" if place in missed else "main" for place in places]
-    # Several objects take turns, so each misses a stretch. A cache that every write drops is stale only if all writes between
-    # two reads are missed.
+    # Several objects take turns, so each misses a stretch. A cache that every write drops is stale only if all writes
+    # between two reads are missed.
     yield [place % 2 for place in range(len(commands))]
     for objects in (3, 4, 5):
         yield [place % objects for place in places]

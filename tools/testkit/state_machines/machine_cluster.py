@@ -109,8 +109,8 @@ class ProcessGroup(ProcessCluster):
         """Send a command until there is a reply, and return that. The command takes effect exactly once.
 
         Raises `ClusterError` if a peer has ended because of an error, or if there is no reply after `deadline_s`. The
-        command may then have taken effect. Raises `shardkv.Refused` if all peers refuse it, or `shardkv.Maybe` if a reply
-        was lost before.
+        command may then have taken effect. Raises `shardkv.Refused` if all peers refuse it, or `shardkv.Maybe` if a
+        reply was lost before.
         """
         async with TcpRpcClient(token=find_token()) as rpc:
             client = CommandClient(rpc, self.controllers, SystemRandom(), self._check_no_peer_died, gid=MACHINE_GID)
@@ -119,8 +119,8 @@ class ProcessGroup(ProcessCluster):
         raise ClusterError(f"no reply to {command!r:.80} after {deadline_s:.0f} s")
 
     async def check_states(self) -> None:
-        """Wait until all peers have applied the same commands, and check that their states are equal. All peers must be up.
-        Raises `AssertionError`."""
+        """Wait until all peers have applied the same commands, and check that their states are equal. All peers must be
+        up. Raises `AssertionError`."""
         async with TcpRpcClient(token=find_token()) as rpc:
             wrong = await compare_state_hashes(rpc, self.addresses())
         assert not wrong, wrong

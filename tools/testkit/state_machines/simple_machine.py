@@ -23,10 +23,10 @@ class SimpleMachine(StateMachine):
                 txn.put("counter", b"number", b"%d" % number)
                 return b"%d" % number
 
-    A table has keys and values, both `bytes`. All peers execute the same commands in the same order, and must come to the
-    same state. So `execute` may use only the tables, the command and `self.time_ms`: no clock, no random numbers, not the
-    order of a set, and no other attributes of the object, because a restart loses them, and a snapshot replaces the tables
-    without them.
+    A table has keys and values, both `bytes`. All peers execute the same commands in the same order, and must come to
+    the same state. So `execute` may use only the tables, the command and `self.time_ms`: no clock, no random numbers,
+    not the order of a set, and no other attributes of the object, because a restart loses them, and a snapshot replaces
+    the tables without them.
 
     Each command of a client takes effect exactly once, although the client repeats it if the reply gets lost.
 

@@ -160,10 +160,11 @@ def _partition(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], N
 
 
 def _break_connections(kind: str, world: World, name: str, rng: Random) -> Callable[[], None]:
-    """Inject a random fault of this `kind` into the connections of the host `name`, and return the function that ends it.
+    """Inject a random fault of this `kind` into the connections of the host `name`, and return the function that ends
+    it.
 
-    The fault either breaks all of the host's connections now, or waits for a packet and breaks only its connection. Short
-    connections would escape the first way, and idle ones the second.
+    The fault either breaks all of the host's connections now, or waits for a packet and breaks only its connection.
+    Short connections would escape the first way, and idle ones the second.
     """
     net = world.net
 
@@ -417,7 +418,8 @@ async def _inject_at_next_point(
     strike()
 
 
-# --- the smallest world that fails ---------------------------------------------------------------------------------------
+# --- the smallest world that fails
+# ---------------------------------------------------------------------------------------
 
 
 class Plan(NamedTuple):

@@ -42,7 +42,8 @@ async def _call_and_await(program: Callable[..., Any], *args: Any) -> Any:
 class Host:
     """One machine. Made by `World.host`.
 
-    A program on it is an async function; it sees the host's name, addresses and clocks, and its sockets belong to the host.
+    A program on it is an async function; it sees the host's name, addresses and clocks, and its sockets belong to the
+    host.
     """
 
     _has_foreign_code = True
@@ -244,8 +245,8 @@ class Host:
         self._world.note(f"{self.name} {text}")
 
     def kill(self) -> None:
-        """Kill its processes, as `kill -9` does: they end at once. The system closes their connections and refuses new ones,
-        so the other sides soon know."""
+        """Kill its processes, as `kill -9` does: they end at once. The system closes their connections and refuses new
+        ones, so the other sides soon know."""
         __tracebackhide__ = True
         if self._running:
             self._check_it_can_end()
@@ -255,8 +256,8 @@ class Host:
             self._files.warn(self._system.fidelity_warnings.at_kill(self.name))
 
     def crash(self) -> None:
-        """Cut its power: its processes end at once. Other hosts hear nothing. Only when it is up again, it answers packets
-        for the old connections with a reset. What was not synced to its disk is there, or not, or in part."""
+        """Cut its power: its processes end at once. Other hosts hear nothing. Only when it is up again, it answers
+        packets for the old connections with a reset. What was not synced to its disk is there, or not, or in part."""
         __tracebackhide__ = True
         if self.up:
             self._check_it_can_end()
@@ -344,11 +345,12 @@ class Host:
             if self._system.root is not None:
                 tasks.resume_tree(self._system.root)
 
-    # --- clocks --------------------------------------------------------------------------------------------------------
+    # --- clocks
+    # --------------------------------------------------------------------------------------------------------
 
     def set_clock(self, *, ahead_s: float = 0.0, speed: float = 1.0) -> None:
-        """Set its wall clock to the right time plus `ahead_s`, which may be negative. From now on all its clocks run at this
-        speed, timeouts too: with 1.1, ten seconds last only nine."""
+        """Set its wall clock to the right time plus `ahead_s`, which may be negative. From now on all its clocks run at
+        this speed, timeouts too: with 1.1, ten seconds last only nine."""
         now = self._world._clock.now
         if speed != 1.0 or self._system.speed is not None:
             from shardkv.tools.testkit.world.base.clock_drift import (

@@ -186,8 +186,8 @@ class _CrashTest:
             raise
 
     def _has_mtime_cache(self) -> bool:
-        """Return whether the user's check seems to have a cache that reads a file again only if its modification time has
-        changed."""
+        """Return whether the user's check seems to have a cache that reads a file again only if its modification time
+        has changed."""
         if self.first_read_log.loaders and not self.first_read_log.suspects:
             return False
         probe = replace(self, advances_mtimes=True)

@@ -97,10 +97,11 @@ class Network(Links):
         return self._break_all("reset", name, other)
 
     def silence(self, name: str, other: str | None = None, *, full_buffers: bool = False) -> int:
-        """Drop all further packets of the open TCP connections to and from a host, or only of those with `other`. Returns
-        how many there were. New connections work.
+        """Drop all further packets of the open TCP connections to and from a host, or only of those with `other`.
+        Returns how many there were. New connections work.
 
-        With `full_buffers`, neither side has room to write any more."""
+        With `full_buffers`, neither side has room to write any more.
+        """
         return self._break_all("clogged-links" if full_buffers else "silent-links", name, other)
 
     def make_unreachable(self, name: str) -> None:

@@ -229,7 +229,8 @@ class World:
         self._story_sources.append(calling_line(sys._getframe(1)))
         self._trace.add("note", self._clock.now, text, "")
 
-    # --- hosts ---------------------------------------------------------------------------------------------------------
+    # --- hosts
+    # ---------------------------------------------------------------------------------------------------------
 
     def host(
         self,
@@ -306,16 +307,16 @@ class World:
         """Inject one random fault after another for `seconds` of virtual time.
 
         The seed decides which faults, when, and which of `hosts` they are about: by default all but the test's own.
-        `every_s` is the mean time from the end of a fault to the next one, and `lasts_s` the mean length of one. All faults
-        have ended when this returns. The peers of a simulated cluster are hosts, too: by default they get half of the faults.
-        Raises `ValueError` for a name that is no host.
+        `every_s` is the mean time from the end of a fault to the next one, and `lasts_s` the mean length of one. All
+        faults have ended when this returns. The peers of a simulated cluster are hosts, too: by default they get half
+        of the faults. Raises `ValueError` for a name that is no host.
 
         The faults of disks and of connections happen only if `kinds` names them. "connections" stands for all faults of
         connections, and "all" for every kind.
 
-        With `overlap`, faults strike during each other, and `every_s` is the mean time from one bunch of them to the next.
-        Hosts go down again and again and are back within milliseconds, a kill is followed by a power cut, and all `hosts`
-        lose their power at once, as far as `kinds` has "kill" and "crash".
+        With `overlap`, faults strike during each other, and `every_s` is the mean time from one bunch of them to the
+        next. Hosts go down again and again and are back within milliseconds, a kill is followed by a power cut, and all
+        `hosts` lose their power at once, as far as `kinds` has "kill" and "crash".
         """
         if not (kinds := resolve_fault_kinds(kinds, FAULTS)):
             raise ValueError("`kinds` is empty: name at least one fault")
@@ -341,7 +342,8 @@ class World:
         await trio.sleep_until(begin_s + seconds)
 
     def _fault_targets(self, hosts: Iterable[Host | str], kinds: Sequence[str]) -> list[str]:
-        """Return the names from which each fault draws its host, repeated to weight them. Raise `ValueError` if none."""
+        """Return the names from which each fault draws its host, repeated to weight them. Raise `ValueError` if
+        none."""
         # A single name must not be split into its letters.
         chosen = self.net._check_host_names(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
         # The test's own host cannot go down, but its connections can break. That needs its name in `hosts`.
@@ -370,11 +372,12 @@ class World:
         """
         return Cancellable(self._marked)
 
-    # --- running -------------------------------------------------------------------------------------------------------
+    # --- running
+    # -------------------------------------------------------------------------------------------------------
 
     def run(self, main: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
-        """Run `await main(*args, **kwargs)` in virtual time; return what it returns and raise what it raises. When it ends,
-        everything on the hosts is cancelled. What a program on a host raises ends the world, too."""
+        """Run `await main(*args, **kwargs)` in virtual time; return what it returns and raise what it raises. When it
+        ends, everything on the hosts is cancelled. What a program on a host raises ends the world, too."""
         __tracebackhide__ = True
         if trio.lowlevel.in_trio_run():
             raise RuntimeError(
@@ -441,7 +444,8 @@ class World:
     async def _let_hosts_react(self) -> None:
         """Let the hosts finish what a sweep's fault has begun, when the test has passed. Only the first call does that.
 
-        Both sides learn of a reset at once. If the test ends then, a cancellation would replace the server's exception."""
+        Both sides learn of a reset at once. If the test ends then, a cancellation would replace the server's exception.
+        """
         if self._sweep is not None and self._sweep.fault and not self._has_reacted:
             self._has_reacted = self._sweep.hosts_are_reacting = True
             try:

@@ -66,7 +66,8 @@ def write_all_conditions(folder: Path) -> None:
 
 
 def _simulate_and_save(folder: Path, fork_at: str | None) -> None:
-    """Write the disks at each moment. Or go another way from the moment `fork_at` on, and write only the end of that."""
+    """Write the disks at each moment. Or go another way from the moment `fork_at` on, and write only the end of
+    that."""
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, controllers=1, replicas=3, shards=SHARDS, service=True, limits=STORY_NODE_LIMITS)

@@ -36,7 +36,8 @@ def put(index: int, ms: int, key: bytes, *more: bytes, by: bytes = authors.OPERA
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The clock of group 1 goes back, and two of its entries have the same text. The controllers' log ends days earlier."""
+    """The clock of group 1 goes back, and two of its entries have the same text. The controllers' log ends days
+    earlier."""
     folder = tmp_path_factory.mktemp("cluster")
     log = [noop(2, 2, 0), put(3, 30, b"a/1"), put(4, 10, b"a/1"), put(5, 50, b"b", b"a/2", by=SHOP)]
     PeerBuilder(0, log[:2], 3).write(folder)

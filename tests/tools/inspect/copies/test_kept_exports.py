@@ -1,4 +1,5 @@
-"""A peer that keeps exports: its state at any index since the first of them can be shown, although its log is compacted."""
+"""A peer that keeps exports: its state at any index since the first of them can be shown, although its log is
+compacted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""A damaged or hostile file never crashes a tool and never fools it: what `verify` calls fine reads as it was written."""
+"""A damaged or hostile file never crashes a tool and never fools it: what `verify` calls fine reads as it was
+written."""
 
 from __future__ import annotations
 

@@ -75,7 +75,8 @@ def test_the_counts_of_random_accidents_add_up_to_the_writes_that_were_made(tmp_
 
     async def story(world, cluster) -> None:
         control = cluster.controller_client()
-        # Peers 0 and 1 come back with a snapshot. So only peer 2 has the beginning of group 1, and only they have the end.
+        # Peers 0 and 1 come back with a snapshot. So only peer 2 has the beginning of group 1, and only they have the
+        # end.
         for started, crashed in (((), (0,)), ((0,), (1,)), ((1,), ()), ((), (2,))):
             for gid in (1, 2):
                 await cluster.snapshot(gid)

@@ -1,4 +1,5 @@
-"""The list of lost writes, against what the clients of a simulated cluster were told. Nothing of the truth uses `inspect`."""
+"""The list of lost writes, against what the clients of a simulated cluster were told. Nothing of the truth uses
+`inspect`."""
 
 from __future__ import annotations
 

@@ -87,8 +87,8 @@ def test_a_failure_to_gather_the_facts_stops_no_start(tmp_path: Path) -> None:
 
 
 class Crashes:
-    """The first controller that reaches a point crashes there, unless the point is `spared`. Before each start, its disk
-    is copied into `folder`."""
+    """The first controller that reaches a point crashes there, unless the point is `spared`. Before each start, its
+    disk is copied into `folder`."""
 
     def __init__(self, world, folder: Path, spared: set[str], **options) -> None:
         limits = replace(STORY_NODE_LIMITS, log_bytes=900, keep_bytes=0, behind_bytes=0, flush_bytes=900)

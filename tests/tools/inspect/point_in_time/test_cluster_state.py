@@ -1,4 +1,5 @@
-"""A cluster at a point in time: `inspect get` and `scan` with --at, `shardkv.disks.cluster_state`, and `backup --from`."""
+"""A cluster at a point in time: `inspect get` and `scan` with --at, `shardkv.disks.cluster_state`, and
+`backup --from`."""
 
 from __future__ import annotations
 

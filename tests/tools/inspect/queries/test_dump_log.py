@@ -1,4 +1,5 @@
-"""`inspect log`: every condition against a plain search, every form against the others, and long logs in several readers."""
+"""`inspect log`: every condition against a plain search, every form against the others, and long logs in several
+readers."""
 
 from __future__ import annotations
 

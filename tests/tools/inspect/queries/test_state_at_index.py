@@ -1,4 +1,5 @@
-"""Replay: the state as of any index is the one that a peer had then, and a stored state that is another one is found."""
+"""Replay: the state as of any index is the one that a peer had then, and a stored state that is another one is
+found."""
 
 from __future__ import annotations
 

@@ -115,7 +115,8 @@ class History:
             patch.setattr(MonitoredCore, "_check_step", look)
             simulate(self._run_scenario, seed=seed, tcp=True)
 
-    # --- the record ----------------------------------------------------------------------------------------------------
+    # --- the record
+    # ----------------------------------------------------------------------------------------------------
 
     def _now_ms(self) -> int:
         return self.world._wall_ms("")
@@ -170,7 +171,8 @@ class History:
     def _run_of(self, name: str) -> ControllerRun:
         return [run for run in self.runs.values() if run.peer == name][-1]
 
-    # --- the faults ----------------------------------------------------------------------------------------------------
+    # --- the faults
+    # ----------------------------------------------------------------------------------------------------
 
     async def _run_scenario(self, world) -> None:
         self.world, self.rng, world._watch = world, world.rng("history"), InvariantMonitor(invariants=False)

@@ -318,7 +318,8 @@ def test_a_part_that_has_only_created_keys_is_offered_too(tmp_path) -> None:
 
 @pytest.fixture(scope="module")
 def moved(tmp_path_factory) -> Path:
-    """One run writes KEYS twice. In between, shard 0 leaves group 1, whose clock is ahead and whose log is compacted."""
+    """One run writes KEYS twice. In between, shard 0 leaves group 1, whose clock is ahead and whose log is
+    compacted."""
 
     async def story(world, cluster) -> None:
         await cluster.client().put_many(dict.fromkeys(KEYS, b"good"), check=True)

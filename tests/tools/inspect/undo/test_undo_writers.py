@@ -45,7 +45,8 @@ def old_name(name: str) -> RunName:
 
 
 def check_each_undo(folder: Path) -> list[bool]:
-    """Undo each run by itself, and return for each whether it has mixed programs. A key is written once, by its program."""
+    """Undo each run by itself, and return for each whether it has mixed programs. A key is written once, by its
+    program."""
     mixed = []
     for listed in listed_runs(folder)[0]:
         if not listed["undo"]:

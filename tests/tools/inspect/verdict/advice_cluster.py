@@ -132,7 +132,8 @@ class AdviceCluster:
     # --- what is said, and done about it -----------------------------------------------------------------------------
 
     def verdict(self, *faults: str, lost: dict[bytes, tuple[bytes, str]] | None = None) -> Verdict:
-        """It must have just these kinds of faults. `lost` has the value of each lost key, and if it was written since."""
+        """It must have just these kinds of faults. `lost` has the value of each lost key, and if it was written
+        since."""
         verdict = judge([self.folder])
         told = "\n".join(verdict_lines(verdict))
         assert {one.kind for one in verdict.findings if one.severity != "note"} == set(faults), told
@@ -146,8 +147,8 @@ class AdviceCluster:
         return [one for one in judge([self.folder]).findings if one.kind == kind]
 
     def follow_advice(self, kind: str, *, stays: bool = False, **capitals: object) -> str:
-        """Run the commands of the first finding of this kind as they are printed, and return what they print. Then it must be
-        gone, or have said that it stays. No database may be deleted on the way."""
+        """Run the commands of the first finding of this kind as they are printed, and return what they print. Then it
+        must be gone, or have said that it stays. No database may be deleted on the way."""
         found, *_ = self.findings_of(kind)
         commands = [shlex.split(line) for line in re.findall(r"`shardkv ([^`]*)`", found.advice)]
         assert commands, found

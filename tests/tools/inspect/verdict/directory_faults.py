@@ -1,7 +1,7 @@
 """What people and disks do to a cluster's directories, and what the files that are left then prove.
 
-A case is a table that says where each database comes from. The mishaps change the table, `write` makes directories of it,
-and `provable_faults` reasons about it with what the play knows. Nothing here uses `inspect`.
+A case is a table that says where each database comes from. The mishaps change the table, `write` makes directories of
+it, and `provable_faults` reasons about it with what the play knows. Nothing here uses `inspect`.
 """
 
 from __future__ import annotations

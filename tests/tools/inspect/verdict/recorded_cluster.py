@@ -1,4 +1,5 @@
-"""A simulated cluster with crashes, partitions, snapshots, moves and a replaced peer, and its directories at several moments.
+"""A simulated cluster with crashes, partitions, snapshots, moves and a replaced peer, and its directories at several
+moments.
 
 What is true of each moment is read from the simulated disks, or known to the script. Nothing here uses `inspect`.
 """
@@ -42,8 +43,8 @@ class StoredPeer:
 
 @dataclass(frozen=True)
 class DiskSnapshot:
-    """The directories, as a power cut would leave them. No change after number `begun` was asked for. Those up to `done`
-    are over, and every peer has stored that. Each change has moved a shard between the groups 1 and 2."""
+    """The directories, as a power cut would leave them. No change after number `begun` was asked for. Those up to
+    `done` are over, and every peer has stored that. Each change has moved a shard between the groups 1 and 2."""
 
     folder: Path
     peers: dict[str, StoredPeer]

@@ -1,7 +1,7 @@
 """A simulated cluster whose operator changes members, makes backups, restores, rebuilds and recovers, and is killed.
 
-Its directories are laid out as `up` does it, as `serve` does in one folder, or with a folder for each machine. What is true
-of them is known to the script, or asked of the running cluster. Nothing here uses `inspect`.
+Its directories are laid out as `up` does it, as `serve` does in one folder, or with a folder for each machine. What is
+true of them is known to the script, or asked of the running cluster. Nothing here uses `inspect`.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ REST_S = 2.5
 
 @dataclass
 class GroundTruth:
-    """`writes` are those that were acknowledged, in their order; None is a deletion. `lost` are the numbers of those that the
-    cluster no longer has, and `kept` those among them that a directory still holds, by accident."""
+    """`writes` are those that were acknowledged, in their order; None is a deletion. `lost` are the numbers of those
+    that the cluster no longer has, and `kept` those among them that a directory still holds, by accident."""
 
     told: list[str] = field(default_factory=list)
     writes: list[tuple[bytes, bytes | None]] = field(default_factory=list)
@@ -103,9 +103,9 @@ class GroundTruth:
         self.kept += [numbers] * kept
 
     def expected_lost_writes(self) -> dict[tuple[bytes, bytes | None], set[str]]:
-        """For each key and each accident: its last lost state that a directory holds, and the right answers to whether it was
-        written since. It is never "no" after a later write, lost or not, nor for one of several states of a key. A shard
-        that nobody serves has nothing to compare with."""
+        """For each key and each accident: its last lost state that a directory holds, and the right answers to whether
+        it was written since. It is never "no" after a later write, lost or not, nor for one of several states of a key.
+        A shard that nobody serves has nothing to compare with."""
         found = {
             self.writes[number]: number
             for numbers in self.kept
@@ -386,8 +386,8 @@ class _Operator:
         return True
 
     async def roll_back(self, killed: bool) -> bool:
-        """Most peers of a group are put back. If `killed`, all of them, and only a removed peer's directory shows it. Or
-        they go on from there, and copies of all their newer directories are kept."""
+        """Most peers of a group are put back. If `killed`, all of them, and only a removed peer's directory shows it.
+        Or they go on from there, and copies of all their newer directories are kept."""
         truth, (group, shards) = self.truth, await self.owner()
         await trio.sleep(REST_S)
         first = len(truth.writes)

@@ -184,7 +184,8 @@ def roll_back_a_majority(site: AdviceCluster) -> None:
     """Only server-1-0 has the value `new`."""
 
     def has_stored_the_commit() -> bool:
-        """A follower learns of a commit only with the next heartbeat, and the other disks that show it are taken away."""
+        """A follower learns of a commit only with the next heartbeat, and the other disks that show it are taken
+        away."""
         last = max(one.last for one in judge([site.folder]).peers if one.gid)
         (alone,) = judge([site.place(GROUP[0])]).peers
         return alone.committed == last.index

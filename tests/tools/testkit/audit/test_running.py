@@ -1,4 +1,5 @@
-"""A running peer finds each kind of write that would not bring it back, without a crash, and says what it has skipped."""
+"""A running peer finds each kind of write that would not bring it back, without a crash, and says what it has
+skipped."""
 
 from dataclasses import replace
 

@@ -1,4 +1,5 @@
-"""Ways in which programs keep data, each with the verdict that the disk model gives it. The verdicts are model-labelled.
+"""Ways in which programs keep data, each with the verdict that the disk model gives it. The verdicts are
+model-labelled.
 
 A case returns its setup, action and check. Most checks want the old or the new value, and the new one after the return.
 """
@@ -182,7 +183,8 @@ def zip_file(v):
 
 @case(copy=BUG, move_from_tmp=BUG, move_beside=SAFE, copytree=BUG)
 def shutil_(v):
-    """move_from_tmp: the folder counts as a file system of its own, so the move is a copy. On one file system it is safe."""
+    """move_from_tmp: the folder counts as a file system of its own, so the move is a copy. On one file system it is
+    safe."""
 
     def save(t):
         if v == "copytree":

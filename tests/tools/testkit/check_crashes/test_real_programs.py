@@ -1,4 +1,5 @@
-"""`check_crashes` with what real programs and tests do: subtests, `sys.exit`, pruning, long computations and packages."""
+"""`check_crashes` with what real programs and tests do: subtests, `sys.exit`, pruning, long computations and
+packages."""
 
 import importlib
 import os

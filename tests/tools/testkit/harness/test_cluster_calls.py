@@ -1,5 +1,5 @@
-"""Slow and one-way links, broken disks, a group's power cut, changes of members, and requests to one chosen peer: each has
-its effect on real and on simulated peers."""
+"""Slow and one-way links, broken disks, a group's power cut, changes of members, and requests to one chosen peer: each
+has its effect on real and on simulated peers."""
 
 from __future__ import annotations
 

@@ -189,7 +189,8 @@ def test_the_copies_of_simulated_disks_outlive_their_cluster() -> None:
     assert directory.exists()
 
 
-# --- snapshots on demand -------------------------------------------------------------------------------------------------
+# --- snapshots on demand
+# -------------------------------------------------------------------------------------------------
 
 
 async def snapshots(cluster: Cluster) -> None:
@@ -287,7 +288,8 @@ def test_snapshots_on_demand_lose_nothing_under_faults(shardkv_sim: Simulation) 
     shardkv_sim(body)
 
 
-# --- real and simulated controllers reach the same points ----------------------------------------------------------------
+# --- real and simulated controllers reach the same points
+# ----------------------------------------------------------------
 
 
 async def a_life(cluster: Cluster) -> None:

@@ -95,7 +95,8 @@ def test_an_illegal_history(name: str) -> None:
 def made(
     rng: random.Random, clients: int, count: int, *, maybe: float = 0.0, kinds: tuple[str, ...] = KINDS
 ) -> list[Op]:
-    """A history of a store that is linearizable by construction: every operation takes effect at an instant inside it."""
+    """A history of a store that is linearizable by construction: every operation takes effect at an instant inside
+    it."""
     state, free, ops = MISSING_KEY_STATE, [0.0] * clients, []
     number = 0
     plans = []

@@ -17,7 +17,8 @@ from tests.tools.testkit.history.call_budget import at_most_calls
 
 pytestmark = pytest.mark.virtual
 
-# --- the objects themselves, written without a model ---------------------------------------------------------------------
+# --- the objects themselves, written without a model
+# ---------------------------------------------------------------------
 
 Done = tuple[Any, str, Any]
 """The state afterwards, the result and the answer."""
@@ -79,8 +80,8 @@ OBJECTS: dict[str, tuple[Object, Draw]] = {
 
 
 def made(rng: random.Random, kind: str, clients: int, count: int, maybe: float, first: int = 0) -> list[Op]:
-    """A history that is linearizable by construction: every operation takes effect at an instant inside it. From 12 on, no
-    value is enqueued twice."""
+    """A history that is linearizable by construction: every operation takes effect at an instant inside it. From 12 on,
+    no value is enqueued twice."""
     does, draw = OBJECTS[kind]
     free = [0.0] * clients
     plans = []
@@ -230,7 +231,8 @@ def test_ten_thousand_operations_take_few_steps(kind: str) -> None:
         assert judge(ops, MODELS[kind]()).verdict == "ok"
 
 
-# --- what is wrong -----------------------------------------------------------------------------------------------------
+# --- what is wrong
+# -----------------------------------------------------------------------------------------------------
 
 
 def test_a_lost_update_in_a_long_history_is_shown_alone() -> None:
@@ -308,7 +310,8 @@ def test_an_initial_state() -> None:
     assert judge(get, VersionedModel({"k": ("v", 5)})).verdict == "illegal"
 
 
-# --- a model of one's own ----------------------------------------------------------------------------------------------
+# --- a model of one's own
+# ----------------------------------------------------------------------------------------------
 
 
 class HighScore(Model):

@@ -1,4 +1,5 @@
-"""A recording written by hand: a program's calls one after another, each with both its moments unless told otherwise."""
+"""A recording written by hand: a program's calls one after another, each with both its moments unless told
+otherwise."""
 
 from __future__ import annotations
 

@@ -21,8 +21,8 @@ from tests.tools.testkit.powercut.manual_recording import SECTOR, ManualRecordin
 
 
 def saver(*, file_synced: bool = True, name_synced: bool = True, marked_last: bool = True) -> Recording:
-    """A program that saves a document of three sectors as one should: write it aside, sync, rename, sync the directory; then
-    it says so. Or with one step left out."""
+    """A program that saves a document of three sectors as one should: write it aside, sync, rename, sync the directory;
+    then it says so. Or with one step left out."""
     tape = ManualRecording()
     for letter in "ab":
         file = tape.file("new")

@@ -403,7 +403,8 @@ def test_disks_that_go_in_quick_succession_lose_no_write(seed: int) -> None:
     play(partial(one_after_the_other, Random(seed)), replicas=3 + seed % 2 * 2, seed=seed)
 
 
-# --- the rules, broken on purpose --------------------------------------------------------------------------------------
+# --- the rules, broken on purpose
+# --------------------------------------------------------------------------------------
 
 
 async def founds_unasked(rpc, settings, waiting):

@@ -1,4 +1,5 @@
-"""The check of a state machine finds each way to depend on something else than tables and commands, and names the command."""
+"""The check of a state machine finds each way to depend on something else than tables and commands, and names the
+command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Tests that find known bugs of older releases: `test_known_bugs` runs them with those, and with the releases of today."""
+"""Tests that find known bugs of older releases: `test_known_bugs` runs them with those, and with the releases of
+today."""
 
 from __future__ import annotations
 

@@ -55,7 +55,8 @@ class Store:
         await answer()
 
 
-# --- a file for each key -------------------------------------------------------------------------------------------------
+# --- a file for each key
+# -------------------------------------------------------------------------------------------------
 
 
 class Files(Store):
@@ -155,7 +156,8 @@ class StateInMemory(Store):
         sync_folder()
 
 
-# --- a log ---------------------------------------------------------------------------------------------------------------
+# --- a log
+# ---------------------------------------------------------------------------------------------------------------
 
 
 class Log(Store):
@@ -230,7 +232,8 @@ class SyncErrorIgnored(Log):
                         raise
 
 
-# --- a database ------------------------------------------------------------------------------------------------------------
+# --- a database
+# ------------------------------------------------------------------------------------------------------------
 
 
 class TwoTransactions(Store):
@@ -254,7 +257,8 @@ SERVERS = (
 )
 
 
-# --- what they share -------------------------------------------------------------------------------------------------------
+# --- what they share
+# -------------------------------------------------------------------------------------------------------
 
 
 async def read_line(stream):
@@ -298,7 +302,8 @@ async def serve(kind, wrong):
 
 
 async def serve_on_asyncio(kind, wrong):
-    """The same on asyncio's streams. Cancelling would not stop a thread, so a lock lets the old connection finish first."""
+    """The same on asyncio's streams. Cancelling would not stop a thread, so a lock lets the old connection finish
+    first."""
     store, values, newest, lock = kind(wrong), None, None, asyncio.Lock()
 
     async def talk(reader, writer):

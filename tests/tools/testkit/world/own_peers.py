@@ -67,7 +67,8 @@ class InMemory(Hardware):
 
 
 class OwnPeers:
-    """Starts three controllers, and then other peers, each on a host of its own. `options` are more of their settings."""
+    """Starts three controllers, and then other peers, each on a host of its own. `options` are more of their
+    settings."""
 
     def __init__(self, world: World, folder: Path, **options: Any) -> None:
         self.world = world

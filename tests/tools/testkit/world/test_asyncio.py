@@ -61,7 +61,8 @@ async def is_echoed(size=1):
     return False
 
 
-# --- network and time ----------------------------------------------------------------------------------------------------
+# --- network and time
+# ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.medium
@@ -193,7 +194,8 @@ def test_the_seed_decides_in_which_order_as_completed_starts_coroutines():
     assert sorted(first) == list(range(20))
 
 
-# --- how programs end ----------------------------------------------------------------------------------------------------
+# --- how programs end
+# ----------------------------------------------------------------------------------------------------
 
 
 async def test_a_crashed_host_runs_no_more(world, caplog):
@@ -340,7 +342,8 @@ def test_a_world_is_freed():
     assert world() is None
 
 
-# --- reports -------------------------------------------------------------------------------------------------------------
+# --- reports
+# -------------------------------------------------------------------------------------------------------------
 
 
 def test_a_hang_lists_the_tasks():
@@ -397,7 +400,8 @@ def test_on_a_trio_host_a_probe_finds_no_loop_and_only_an_uncaught_error_gets_a_
         run(probe, backend="curio")
 
 
-# --- threads -------------------------------------------------------------------------------------------------------------
+# --- threads
+# -------------------------------------------------------------------------------------------------------------
 
 
 def test_threads_take_time_side_by_side_and_go_on_after_a_timeout():
@@ -441,7 +445,8 @@ def test_on_a_trio_host_commits_in_threads_take_time_and_reads_take_none(isolati
     assert run(main, backend="trio") > 0.004
 
 
-# --- refusals ------------------------------------------------------------------------------------------------------------
+# --- refusals
+# ------------------------------------------------------------------------------------------------------------
 
 
 def wait_for_sqlite():

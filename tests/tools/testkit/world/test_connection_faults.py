@@ -168,7 +168,8 @@ def test_clients_are_those_that_only_connect_unless_the_test_connects(test_conne
     assert test_connects or "client" in cuts
 
 
-# --- sweeps ------------------------------------------------------------------------------------------------------------
+# --- sweeps
+# ------------------------------------------------------------------------------------------------------------
 
 
 async def one_request(world, seen):
@@ -295,7 +296,8 @@ def test_a_marked_call_lets_the_cancellation_of_somebody_else_pass() -> None:
     assert not sweep.failures
 
 
-# --- the asyncio loop --------------------------------------------------------------------------------------------------
+# --- the asyncio loop
+# --------------------------------------------------------------------------------------------------
 
 
 async def test_a_packet_can_share_an_iteration_with_a_timer_and_sleeps_stay_exact(world) -> None:

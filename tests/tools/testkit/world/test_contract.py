@@ -1,4 +1,5 @@
-"""Simulated sockets behave as real ones: each test here runs on the loopback of this machine and on a simulated host."""
+"""Simulated sockets behave as real ones: each test here runs on the loopback of this machine and on a simulated
+host."""
 
 from __future__ import annotations
 

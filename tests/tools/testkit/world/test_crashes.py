@@ -30,7 +30,8 @@ from tests.support.hosts import (
 )
 from tests.tools.testkit.world.mistakes import sync_folder, write_synced
 
-# --- moments ---------------------------------------------------------------------------------------------------------------
+# --- moments
+# ---------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -114,7 +115,8 @@ def test_a_sync_takes_time_and_stops_only_its_thread(in_thread) -> None:
     assert run_world(main, plan=Plan((Fault("slow-disk", "a", 1, 3),))) != in_thread
 
 
-# --- what is lost ----------------------------------------------------------------------------------------------------------
+# --- what is lost
+# ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.medium
@@ -237,7 +239,8 @@ def test_no_later_sync_stores_what_a_failed_one_had() -> None:
     assert {run_world(main, seed, plan=plan) for seed in range(25)} == {(b"1",), (errno.EIO, b"1"), (errno.EIO, b"\0")}
 
 
-# --- a restart is a new process ------------------------------------------------------------------------------------------
+# --- a restart is a new process
+# ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["kill", "crash"])
@@ -356,7 +359,8 @@ def test_a_copy_of_a_database_needs_a_sync() -> None:
     assert len(crash_outcomes(program)) > 1
 
 
-# --- warnings ------------------------------------------------------------------------------------------------------------
+# --- warnings
+# ------------------------------------------------------------------------------------------------------------
 
 
 def sqlite_with(pragmas):

@@ -1,4 +1,5 @@
-"""For random small programs, a sweep and `powercut` try exactly the states of a brute-force model, and name the same gaps."""
+"""For random small programs, a sweep and `powercut` try exactly the states of a brute-force model, and name the same
+gaps."""
 
 from __future__ import annotations
 

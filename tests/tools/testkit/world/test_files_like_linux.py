@@ -1,7 +1,7 @@
 """Random file programs run on the kernel and in a world: each call has the same result, and so has the folder.
 
-Then the host syncs and crashes. That is refused if the model has missed anything, and must change nothing. A crash without
-the sync must leave a folder that the model knows, too.
+Then the host syncs and crashes. That is refused if the model has missed anything, and must change nothing. A crash
+without the sync must leave a folder that the model knows, too.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Random socket programs, each from a seed, get the same answers from this machine's kernel and from a world.
 
-A program talks only to ports that its own sockets hold, on the loopback. The kernel has delivered a packet when the call
-returns; in the world, time passes after each call. What the programs leave out is in
-`docs/reference/world.md`, as a difference.
+A program talks only to ports that its own sockets hold, on the loopback. The kernel has delivered a packet when the
+call returns; in the world, time passes after each call. What the programs leave out is in `docs/reference/world.md`, as
+a difference.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Random faults find each of twelve classic mistakes, and nothing in their correct twins. So does a sweep, with one seed."""
+"""Random faults find each of twelve classic mistakes, and nothing in their correct twins. So does a sweep, with one
+seed."""
 
 from __future__ import annotations
 

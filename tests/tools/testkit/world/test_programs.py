@@ -20,7 +20,8 @@ from trio_websocket import ConnectionClosed, WebSocketRequest, open_websocket, s
 from shardkv.tools.testkit.world import World
 from tests.support.hosts import serve_http
 
-# --- httpx and h11 -----------------------------------------------------------------------------------------------------
+# --- httpx and h11
+# -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.medium
@@ -46,7 +47,8 @@ async def test_httpx_and_h11(world: World) -> None:
         assert (await client.get("/c")).text == "you asked for /c"
 
 
-# --- hypercorn with a web application ------------------------------------------------------------------------------------
+# --- hypercorn with a web application
+# ------------------------------------------------------------------------------------
 
 
 async def slow(request: Request) -> PlainTextResponse:
@@ -90,7 +92,8 @@ async def test_hypercorn_with_an_application(world: World) -> None:
         assert (await client.get("/count")).text == "1"
 
 
-# --- trio-websocket ------------------------------------------------------------------------------------------------------
+# --- trio-websocket
+# ------------------------------------------------------------------------------------------------------
 
 
 async def shout(request: WebSocketRequest) -> None:
@@ -125,7 +128,8 @@ async def test_trio_websocket(world: World) -> None:
         assert await connection.get_message() == "AGAIN"
 
 
-# --- anyio ---------------------------------------------------------------------------------------------------------------
+# --- anyio
+# ---------------------------------------------------------------------------------------------------------------
 
 
 async def echo(stream: anyio.abc.SocketStream) -> None:

@@ -1,4 +1,5 @@
-"""What a host's end does to callbacks of databases, to maps, to handlers of `logging`, and to state that is hard to see."""
+"""What a host's end does to callbacks of databases, to maps, to handlers of `logging`, and to state that is hard to
+see."""
 
 from __future__ import annotations
 

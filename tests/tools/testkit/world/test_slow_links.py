@@ -58,7 +58,8 @@ class Trial:
 
     @asynccontextmanager
     async def slowly(self, hops: int = 1) -> AsyncIterator[None]:
-        """The block runs on slow links. It causes no election, and the data goes about once over each of `hops` links."""
+        """The block runs on slow links. It causes no election, and the data goes about once over each of `hops`
+        links."""
         await trio.sleep(3)
         self.world.net.conditions = LinkConditions(bytes_per_s=BYTES_PER_S)
         self.world.net._carried.clear()
@@ -110,7 +111,8 @@ async def beside(call: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
 both_sizes = pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small values", "large values"])
 
 
-# --- slow is not lost --------------------------------------------------------------------------------------------------
+# --- slow is not lost
+# --------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -226,7 +228,8 @@ async def test_slow_commits_are_not_taken_for_a_slow_link(begin: Begin, work: st
         assert trial.world.now() - began < most_commits * commit_s
 
 
-# --- silent is not alive -----------------------------------------------------------------------------------------------
+# --- silent is not alive
+# -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.medium

@@ -340,7 +340,8 @@ def test_a_purpose_gives_the_same_numbers_at_each_call() -> None:
     assert world.rng("crash").random() == world.rng("crash").random() != world.rng("crash", 2).random()
 
 
-# --- the marker ----------------------------------------------------------------------------------------------------------
+# --- the marker
+# ----------------------------------------------------------------------------------------------------------
 
 SUITE = """
 import contextlib, os, pathlib, pytest

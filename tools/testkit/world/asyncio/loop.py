@@ -276,7 +276,7 @@ class Loop(internals.SteppedLoop):
         self.host.fidelity_warnings.note_error(error, getattr(task, "_failed_s", self.host.simulation.clock.now))
 
     def unretrieved_errors(self) -> list[tuple[BaseException, float]]:
-        """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure. asyncio has
-        not logged them yet."""
+        """Return the errors of failed tasks that nobody has awaited so far, each with the time of the failure. asyncio
+        has not logged them yet."""
         failed: list[Any] = [task for task in self._failed if internals.has_unretrieved_error(task)]
         return [(internals.peek_exception(task), task._failed_s) for task in failed]

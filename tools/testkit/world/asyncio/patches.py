@@ -160,7 +160,8 @@ _patch_on_asyncio(signal.signal, lambda number, handler: signal.getsignal(number
 _patch_on_asyncio(trio.lowlevel.in_trio_run, lambda: active.loop is None)
 
 
-# --- libraries -----------------------------------------------------------------------------------------------------------
+# --- libraries
+# -----------------------------------------------------------------------------------------------------------
 
 
 def _anyio_patches(module: Any) -> Iterator[AttributePatch]:

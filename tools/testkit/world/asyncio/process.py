@@ -1,7 +1,7 @@
 """The process of an asyncio host: how its loop runs, and how it ends.
 
-The host's root task, a Trio task, runs the loop's callbacks and sleeps where the loop would. So pauses, clock speeds, crashes
-and sweeps treat the whole loop as they treat one Trio task.
+The host's root task, a Trio task, runs the loop's callbacks and sleeps where the loop would. So pauses, clock speeds,
+crashes and sweeps treat the whole loop as they treat one Trio task.
 """
 
 from __future__ import annotations
@@ -130,7 +130,8 @@ class HostLoopDriver:
         until = inf if timeout_s is None else max(now + timeout_s, nextafter(now, inf))
         self.loop.has_new_work = False
         await self._sleep_until(until)
-        # A real loop takes time to wake up, so a packet and a timer can share an iteration. Only the packet waits for that.
+        # A real loop takes time to wake up, so a packet and a timer can share an iteration. Only the packet waits for
+        # that.
         left_s = until - trio.current_time()
         if (
             0 < left_s < MAX_WAKEUP_DELAY_S

@@ -43,8 +43,8 @@ class FidelityWarnings:
     """The unhandled exceptions that asyncio only logs. For each class and source line: the time and the message of the
     first one, and their count."""
     logged: dict[str, tuple[float, str, int]] = field(default_factory=dict)
-    """The exceptions that a program on asyncio has caught and logged as errors. For each class and source line: the time
-    and the message of the first one, and their count."""
+    """The exceptions that a program on asyncio has caught and logged as errors. For each class and source line: the
+    time and the message of the first one, and their count."""
     was_not_awaited: bool = False
     """Whether the test has shut down an executor in which this host still had jobs."""
 

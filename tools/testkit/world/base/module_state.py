@@ -155,7 +155,8 @@ class ModuleState:
             return False
         return not is_installed(file or "") or module.partition(".")[0] in self._packages
 
-    # --- the search ------------------------------------------------------------------------------------------------------
+    # --- the search
+    # ------------------------------------------------------------------------------------------------------
 
     def watch(self, program: partial[Any]) -> Collection[Any]:
         """Take fingerprints of the variables that `program` can reach, before it starts. Return the objects that were
@@ -256,7 +257,8 @@ class ModuleState:
             first = self._fingerprint(space.get(name), self._shared)
             self._variables[label] = _Variable(space, name, first, self._searches)
 
-    # --- fingerprints ----------------------------------------------------------------------------------------------------
+    # --- fingerprints
+    # ----------------------------------------------------------------------------------------------------
 
     def _fingerprint(self, value: Any, shared: _SharedObjectsById) -> int:
         marks: list[Any] = []

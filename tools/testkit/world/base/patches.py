@@ -115,7 +115,8 @@ def _random_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
 patch_function(random.seed)(lambda host, a=None, version=2: _random_seed(random._inst, a, version))
 
 
-# --- threads and processes -----------------------------------------------------------------------------------------------
+# --- threads and processes
+# -----------------------------------------------------------------------------------------------
 
 
 @patch_function(trio.to_thread.run_sync)
@@ -232,7 +233,8 @@ REPLACED_ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
 """The attributes that a world replaces only in their owner, and not in all modules, as (owner, name, replacement)."""
 
 
-# --- replacing -----------------------------------------------------------------------------------------------------------
+# --- replacing
+# -----------------------------------------------------------------------------------------------------------
 
 _replaced_globals_by_module: dict[str, tuple[ModuleType, list[str]]] = {}
 """A cache for each scanned module, by name: the module, and those of its globals that refer to a replaced function."""

@@ -27,7 +27,8 @@ MAX_PAGE_VERSIONS = 8
 """The maximum number of older versions that are kept of a page or of a file's length: the durable one, and the most
 recent ones."""
 MAX_PAGE_VERSIONS_IN_SWEEP = 128
-"""The value that replaces `MAX_PAGE_VERSIONS`, the limit on the older versions kept of a page or a length, during a sweep."""
+"""The value that replaces `MAX_PAGE_VERSIONS`, the limit on the older versions kept of a page or a length, during a
+sweep."""
 MAX_UNSYNCED_PAGES_FOR_TEARING = 64
 """The most unsynced pages that a file may have for a crash to tear them by sector. With more, each page is lost or kept
 whole."""
@@ -337,8 +338,8 @@ class DirectoryTree:
     def crash(self, rng: Random, how: str = "", losing: Collection[int] = ()) -> set[int]:
         """Apply a power cut, which keeps all, none or some of the unsynced calls. Return the numbers of the lost calls.
 
-        The amount is random unless `how` names one of `KEEP_CHOICES`. The calls at the positions `losing` in `pending` are
-        always lost.
+        The amount is random unless `how` names one of `KEEP_CHOICES`. The calls at the positions `losing` in `pending`
+        are always lost.
         """
         self._forgotten.clear()
         lost_calls = set()

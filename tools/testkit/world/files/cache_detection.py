@@ -52,14 +52,14 @@ class MemorySnapshot(ModuleState):
             self._hashes = dict(self._walk(found))
 
     def _is_user_module(self, module: Any) -> bool:
-        """Return whether the objects of this module are recorded. All are, except those of the standard library and of test
-        tools: a cache is often a library's object."""
+        """Return whether the objects of this module are recorded. All are, except those of the standard library and of
+        test tools: a cache is often a library's object."""
         package = str(module).partition(".")[0]
         return package not in sys.stdlib_module_names and package not in TEST_TOOL_PACKAGES
 
     def _summary_and_children(self, thing: Any) -> tuple[Any, Iterable[Any]]:
-        """Return a summary of an object, and the objects that it holds. A proxy, such as Flask's `request`, is not asked
-        for attributes, because that would run its code."""
+        """Return a summary of an object, and the objects that it holds. A proxy, such as Flask's `request`, is not
+        asked for attributes, because that would run its code."""
         return (
             (type(thing), gc.get_referents(thing))
             if hasattr(type(thing), "__getattr__")
@@ -80,8 +80,8 @@ class MemorySnapshot(ModuleState):
                 yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
 
     def has_changed(self, before: MemorySnapshot, frame: FrameType, result: object) -> bool:
-        """Return whether the function of `frame`, which is returning `result`, uses an object that was created or changed
-        between the snapshot `before` and this one."""
+        """Return whether the function of `frame`, which is returning `result`, uses an object that was created or
+        changed between the snapshot `before` and this one."""
         code = frame.f_code
         named = [frame.f_globals.get(name) for name in code.co_names]
         if is_installed(code.co_filename) and any(issubclass(type(thing), dict) for thing in named):
@@ -111,8 +111,8 @@ class ReadLog:
     """The result of each function that could read a file but returned before any file was opened, by the line of its
     return."""
     suspects: set[SourceLine] = field(default_factory=set)
-    """The source lines of the check's loading functions that use an object which `setup` or the action has changed. Only
-    they can answer from the action's memory instead of the disk."""
+    """The source lines of the check's loading functions that use an object which `setup` or the action has changed.
+    Only they can answer from the action's memory instead of the disk."""
 
     def add(self, path: str, *, opens: bool, has_contents: bool) -> None:
         """Record that the check has opened `path` (if `opens`), or has otherwise looked it up."""

@@ -74,8 +74,8 @@ def _execute_by_statement(crash_points: CrashPoints, real: Method, cursor: Any, 
     connection, commits = cursor.connection, cursor.connection.in_transaction
     _run_without_crash_points(crash_points, real, cursor, "")  # it commits an open transaction
     for number, statement in enumerate(_split_statements(script), 1):
-        # The call's own point covers the first statement, unless a commit has come in between. Inside a transaction, all
-        # crashes before the commit leave the same data.
+        # The call's own point covers the first statement, unless a commit has come in between. Inside a transaction,
+        # all crashes before the commit leave the same data.
         if (number > 1 or commits) and (not connection.in_transaction or SQL_COMMIT_PATTERN.search(statement)):
             crash_points.before_change(f"in executescript of SQLite, before statement {number}")
         crash_points.log_call(f"SQLite: {_shorten_sql(statement)}")
@@ -211,8 +211,8 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
     def method(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         host = current_host_files_or_none()
-        # Nothing is simulated outside of a host, on the test's own host (which has no `disk`), or in the `finally` blocks
-        # of a dead one (`dying`). Otherwise a thread needs the time of a sync, and a sweep or trap needs points
+        # Nothing is simulated outside of a host, on the test's own host (which has no `disk`), or in the `finally`
+        # blocks of a dead one (`dying`). Otherwise a thread needs the time of a sync, and a sweep or trap needs points
         # (`is_watched`).
         if (
             host is None
@@ -242,7 +242,8 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
 
     def with_points(host: HostFiles, /, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        # A thread also comes here if nobody needs points. `method` has tested `disk`: here that is for the type checker.
+        # A thread also comes here if nobody needs points. `method` has tested `disk`: here that is for the type
+        # checker.
         if host.disk is None or not (crash_points := host.crash_points).is_watched:
             return real(*args, **options)
         # A sweep must report a connection that this host has not opened, since no crash closes it.
@@ -253,7 +254,8 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
             _note_untracked_database(host, database)
             return real(*args, **options)
         crash_points.before_change(f"in {call} of {database}")
-        # A script may be long, and in a sweep its statements are logged one by one. Without SQL, `real` raises the error.
+        # A script may be long, and in a sweep its statements are logged one by one. Without SQL, `real` raises the
+        # error.
         has_statement = name in ("execute", "executemany") and args[1:]
         crash_points.log_call(f"{database}: {_shorten_sql(args[1]) if has_statement else call}")
         # A database writes its files in C, unseen by the simulated disk. The summary must admit that gap.

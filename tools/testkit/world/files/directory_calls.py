@@ -123,7 +123,8 @@ for _os_function_to_patch in (os.rename, os.replace):
     intercept(_os_function_to_patch, _rename)
 
 
-# --- modes, owners and times: durable at once ------------------------------------------------------------------------------
+# --- modes, owners and times: durable at once
+# ------------------------------------------------------------------------------
 
 
 def _call_if_alive(host: HostFiles, call: RealCall, *args: Any, **options: Any) -> Any:
@@ -145,7 +146,8 @@ for _name in ("chmod", "fchmod", "chown", "fchown", "lchown", "setxattr", "remov
         intercept(getattr(os, _name), _call_if_alive)
 
 
-# --- locks: a dead program takes none ------------------------------------------------------------------------------------
+# --- locks: a dead program takes none
+# ------------------------------------------------------------------------------------
 
 FCNTL_LOCK_COMMANDS = (
     fcntl.F_SETLK,
@@ -170,7 +172,8 @@ intercept(fcntl.lockf, _call_if_alive)
 intercept(fcntl.fcntl, _fcntl)
 
 
-# --- listing -------------------------------------------------------------------------------------------------------------
+# --- listing
+# -------------------------------------------------------------------------------------------------------------
 
 
 class _SortedScandir:

@@ -77,7 +77,8 @@ class HostFolder:
                 self.path.mkdir()
             self.load()
 
-    # --- finding -------------------------------------------------------------------------------------------------------
+    # --- finding
+    # -------------------------------------------------------------------------------------------------------
 
     def node_at(self, path: str) -> Node | None:
         """Return the modelled file, link or directory at `path`, or None if there is none."""
@@ -99,7 +100,8 @@ class HostFolder:
         assert isinstance(directory, Directory)
         return NameChange(directory, name, node)
 
-    # --- what programs do ----------------------------------------------------------------------------------------------
+    # --- what programs do
+    # ----------------------------------------------------------------------------------------------
 
     def note_created(self, path: str, found: os.stat_result, *, linked: bool = False) -> Node:
         """Add the new entry at `path`, whose `lstat` result is `found`, to the model, and return its node.
@@ -172,7 +174,8 @@ class HostFolder:
             if isinstance(directory := self.node_at(path), Directory):
                 self._names.sync(directory, name)
 
-    # --- faults ----------------------------------------------------------------------------------------------------------
+    # --- faults
+    # ----------------------------------------------------------------------------------------------------------
 
     def should_fail(self, what: str) -> bool:
         """Decide whether the next call of the kind `what` ("writes" or "syncs") fails with EIO because of a disk-error
@@ -190,7 +193,8 @@ class HostFolder:
         self.room_bytes -= taken
         return taken
 
-    # --- databases -------------------------------------------------------------------------------------------------------
+    # --- databases
+    # -------------------------------------------------------------------------------------------------------
 
     @property
     def has_databases(self) -> bool:
@@ -266,7 +270,8 @@ class HostFolder:
             ):
                 self._mark_trusted(path)
 
-    # --- a crash ---------------------------------------------------------------------------------------------------------
+    # --- a crash
+    # ---------------------------------------------------------------------------------------------------------
 
     def is_synced(self) -> bool:
         """Return whether everything in the folder is durable, so that a crash would lose nothing."""
@@ -279,7 +284,8 @@ class HostFolder:
         return bool(self._names.unsynced_targets)
 
     def unsynced_names(self) -> tuple[set[str], set[str]]:
-        """Return the paths of the files with unsynced data, and the names with an unsynced change in their directory."""
+        """Return the paths of the files with unsynced data, and the names with an unsynced change in their
+        directory."""
         files = {path for path, node in self._names.walk() if isinstance(node, File) and not node.is_synced()}
         return files, {change.name for call in self._names.pending.values() for change in call}
 
@@ -409,7 +415,8 @@ def _format_losses(before: dict[str, Node], after: dict[str, Node], sizes: dict[
             yield f"{path} has other contents" if same else f"{path} has {now.size_bytes} of {sizes[now]} bytes"
 
 
-# --- the real folder -----------------------------------------------------------------------------------------------------
+# --- the real folder
+# -----------------------------------------------------------------------------------------------------
 
 
 def _entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:

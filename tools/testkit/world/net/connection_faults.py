@@ -27,19 +27,19 @@ def can_break(end: TcpEndpoint, kind: str) -> bool:
 
 
 def can_break_at_a_packet(end: TcpEndpoint, kind: str) -> bool:
-    """Return whether a fault of this `kind` can hit a simulated TCP connection at the moment when its side `end` sends a
-    packet.
+    """Return whether a fault of this `kind` can hit a simulated TCP connection at the moment when its side `end` sends
+    a packet.
 
-    As in `can_break`, the connection must be open and lead to another host. In addition, the kind "clogged-links" (silence
-    with full send buffers) needs a side that has sent data, because the send buffer cannot be full yet when a program
-    learns that it is connected.
+    As in `can_break`, the connection must be open and lead to another host. In addition, the kind "clogged-links"
+    (silence with full send buffers) needs a side that has sent data, because the send buffer cannot be full yet when a
+    program learns that it is connected.
     """
     return can_break(end, kind) and (end.has_sent or kind != "clogged-links")
 
 
 def break_connection(end: TcpEndpoint, kind: str) -> None:
-    """Break both sides of the simulated TCP connection of which `end` is one side, or its attempt to connect. `kind` says
-    how: "reset" resets it, "unreachable" makes it fail with EHOSTUNREACH, "silent-links" makes it go silent, and
+    """Break both sides of the simulated TCP connection of which `end` is one side, or its attempt to connect. `kind`
+    says how: "reset" resets it, "unreachable" makes it fail with EHOSTUNREACH, "silent-links" makes it go silent, and
     "clogged-links" does so with full send buffers."""
     for side in filter(None, (end, end.peer)):
         if kind == "unreachable":
@@ -51,6 +51,6 @@ def break_connection(end: TcpEndpoint, kind: str) -> None:
 
 
 def describe_break(end: TcpEndpoint, kind: str) -> str:
-    """Return the sentence for a failed test's report that says how a simulated TCP connection was broken. `end` is one side
-    of the connection, and `kind` is the kind of fault, a key of `BREAK_DESCRIPTIONS` such as "reset"."""
+    """Return the sentence for a failed test's report that says how a simulated TCP connection was broken. `end` is one
+    side of the connection, and `kind` is the kind of fault, a key of `BREAK_DESCRIPTIONS` such as "reset"."""
     return f"the connection between {end.label} and {end.remote_host.name}:{end.remote[1]} {BREAK_DESCRIPTIONS[kind]}"

@@ -29,15 +29,15 @@ Address = tuple[str, int]
 class LinkConditions:
     """What a network does to packets that go from one host to another. Times in seconds, shares from 0 to 1.
 
-    A lost TCP packet is sent again after 0.2 s, then after 0.4 s more and so on; the data behind it waits. A lost datagram
-    is gone.
+    A lost TCP packet is sent again after 0.2 s, then after 0.4 s more and so on; the data behind it waits. A lost
+    datagram is gone.
     """
 
     latency_s: tuple[float, float] = (0.0005, 0.002)
     """The shortest and the longest time that a packet takes. Each one has its own; TCP keeps them in order."""
     bytes_per_s: float = float("inf")
-    """The bandwidth, which all connections in this direction share. Their data waits in one queue, in the order in which it
-    was written, up to the size of each connection's buffers."""
+    """The bandwidth, which all connections in this direction share. Their data waits in one queue, in the order in
+    which it was written, up to the size of each connection's buffers."""
     loss: float = 0.0
     """The share of packets that get lost."""
     duplicate: float = 0.0

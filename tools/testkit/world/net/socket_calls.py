@@ -1,4 +1,5 @@
-"""Python's and Trio's calls that make sockets, look up names or take descriptors, as programs on simulated hosts see them."""
+"""Python's and Trio's calls that make sockets, look up names or take descriptors, as programs on simulated hosts see
+them."""
 
 from __future__ import annotations
 

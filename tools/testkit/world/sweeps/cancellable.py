@@ -18,8 +18,8 @@ from shardkv.tools.testkit.world.sweeps.sweep_run import FINE_POINT_SERIES, Swee
 class MarkedCalls(trio.abc.Instrument):
     """The marked blocks that are open in one run of a sweep.
 
-    A deadline can pass when a task is woken but has not run. Its wait then succeeds, and its next `await` raises. On asyncio
-    the wake-up is a callback, and so has a point after it. On Trio, this instrument adds that point.
+    A deadline can pass when a task is woken but has not run. Its wait then succeeds, and its next `await` raises. On
+    asyncio the wake-up is a callback, and so has a point after it. On Trio, this instrument adds that point.
     """
 
     def __init__(self, run: SweepRun) -> None:
@@ -56,16 +56,16 @@ class MarkedCalls(trio.abc.Instrument):
 
 
 class Cancellable:
-    """A context manager for a block that a sweep may cancel, to test how the code in it copes with cancellation. As with
-    `trio.move_on_after`, the test then goes on after the block.
+    """A context manager for a block that a sweep may cancel, to test how the code in it copes with cancellation. As
+    with `trio.move_on_after`, the test then goes on after the block.
 
     Without `calls`, which only a sweep of cancellations has, the block runs undisturbed.
     """
 
     def __init__(self, calls: MarkedCalls | None) -> None:
         self.cancelled = False
-        """Whether the sweep has cancelled the block. The call in the block may have ended normally all the same, for example
-        if it swallows the cancellation."""
+        """Whether the sweep has cancelled the block. The call in the block may have ended normally all the same, for
+        example if it swallows the cancellation."""
         self._calls = calls
         self._scope: trio.CancelScope | None = None
         self._outer_nurseries = 0
@@ -124,8 +124,8 @@ class Cancellable:
             (self._scope or self._task).cancel()
 
     def _cancel_if_it_awaits(self) -> None:
-        """Cancel the block at a fine point. On Trio its last wait may have succeeded already, so `cancelled` becomes true
-        only when an `await` raises. Otherwise a test that repeats a cancelled call would repeat a finished one."""
+        """Cancel the block at a fine point. On Trio its last wait may have succeeded already, so `cancelled` becomes
+        true only when an `await` raises. Otherwise a test that repeats a cancelled call would repeat a finished one."""
         if self._scope is None:  # asyncio raises even in a task that is woken
             self._cancel()
         else:

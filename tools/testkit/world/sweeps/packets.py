@@ -87,7 +87,8 @@ class PacketPoints:
         if "dns-error" in self._run.kinds:
             self._net._fails_lookup = self._offer_dns_error
 
-    # --- where the points are ------------------------------------------------------------------------------------------
+    # --- where the points are
+    # ------------------------------------------------------------------------------------------
 
     def _offer_dns_error(self, asker: Ports, target: Ports) -> bool:
         host = self._first_swept_host(target, asker)
@@ -132,7 +133,8 @@ class PacketPoints:
         self._run.active.update(names)
         return names[0] if names else ""
 
-    # --- broken connections and cancellations --------------------------------------------------------------------------
+    # --- broken connections and cancellations
+    # --------------------------------------------------------------------------
 
     def _offer_break(self, end: TcpEndpoint, kinds: tuple[str, ...], when: str, *, series: str = "") -> str:
         """Offer a point for breaking the connection of `end` with one of `kinds`. Return the kind that the caller must
@@ -160,7 +162,8 @@ class PacketPoints:
                 return True
         return False
 
-    # --- kills and pauses ----------------------------------------------------------------------------------------------
+    # --- kills and pauses
+    # ----------------------------------------------------------------------------------------------
 
     def _offer_stop(self, host: Ports, end: TcpEndpoint, when: str, *, series: str = "") -> str:
         """Offer a point for killing or pausing the programs of `host`. Return "kill" or "pause" if the caller must do

@@ -1,11 +1,11 @@
 """A limit on the retries during a sweep's pause.
 
 A paused host still accepts connections, and serves all of them when it continues. A client that retries once a second
-leaves it 65 requests. If a server in between starts a retry loop for each of those, its backend gets over 2,000, and the
-run takes seconds instead of milliseconds.
+leaves it 65 requests. If a server in between starts a retry loop for each of those, its backend gets over 2,000, and
+the run takes seconds instead of milliseconds.
 
-So once a paused host has been dialled too often, every host that opens a connection is held back until shortly before the
-pause ends. The pause keeps its length, and the paused host still finds both abandoned and live requests.
+So once a paused host has been dialled too often, every host that opens a connection is held back until shortly before
+the pause ends. The pause keeps its length, and the paused host still finds both abandoned and live requests.
 
 Holding a host back is a fault that the test has not asked for, and `--sim-points` never does it. So the sweep reports a
 failure of such a run only if the test also fails without the limit.

@@ -172,8 +172,8 @@ class _PointProgress:
 
     @classmethod
     def of(cls, before: SweepRun, number: int, series: str) -> _PointProgress:
-        """Create the point numbered `number` of the run `before`, with the faults to try there. Neighbouring points begin
-        with different kinds of fault, so that each kind is tried early."""
+        """Create the point numbered `number` of the run `before`, with the faults to try there. Neighbouring points
+        begin with different kinds of fault, so that each kind is tried early."""
         kinds = deque(before.points(series)[number - 1].kinds)
         kinds.rotate(-number)
         cuts = iter([PlannedFault(number, kind, series=series) for kind in kinds or ["lost"]])
@@ -366,7 +366,9 @@ class Sweep:
     def _look_for_smaller_losses(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the states of the test's own power cut after each kill or pause that is to be reported.
 
-        In that run the seed has chosen the loss, so its report could blame a log that has nothing to do with the failure."""
+        In that run the seed has chosen the loss, so its report could blame a log that has nothing to do with the
+        failure.
+        """
         __tracebackhide__ = True
         until = min(self._runs + RUNS_AFTER_FAILURE, self._run_budget())
         for run in (cause.run for cause in self.causes()):
@@ -419,8 +421,8 @@ class Sweep:
         return min(filter(None, (self.most, self.runs)), default=None)
 
     def _run_budget(self) -> int:
-        # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most` asks
-        # for a short sweep.
+        # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most`
+        # asks for a short sweep.
         least = DEFAULT_RUN_BUDGET if self.most is None else min(DEFAULT_RUN_BUDGET, RUNS_PER_POINT * self.most)
         shares = 1 + self.recovery
         points = max(len(stage.chosen) for stage in self._stages[:shares])
@@ -669,7 +671,8 @@ def _strip_folder_from_error(ending: RunOutcome, run: SweepRun) -> RunOutcome:
 def _power_cuts_for_states(
     point: _PointProgress, states: DiskStates, chosen: Iterable[tuple[str, DiskCrashState]]
 ) -> Iterator[PlannedFault]:
-    """Yield a power cut for each `chosen` one of the point's `states`, except for "lost", with which each point begins."""
+    """Yield a power cut for each `chosen` one of the point's `states`, except for "lost", with which each point
+    begins."""
     return (PlannedFault(point.number, name, (states.shape, state)) for name, state in chosen if name != "lost")
 
 
@@ -699,8 +702,8 @@ def _explain_no_points(first: SweepRun) -> str:
 
 
 def _explain_no_traffic(first: SweepRun) -> str:
-    """Return a complaint if a host has no point for the faults of connections in the test's `first` run, and otherwise "".
-    A call that is marked for cancellation counts on any host."""
+    """Return a complaint if a host has no point for the faults of connections in the test's `first` run, and otherwise
+    "". A call that is marked for cancellation counts on any host."""
     if set(first.kinds) == {"cancel"}:
         return ""
     busy = first.active | {point.host for point in _points_without_fine_ones(first) if point.kinds != ("cancel",)}

@@ -158,7 +158,8 @@ class SweepRun(trio.abc.Instrument):
         """The number of connections to a paused host after which further ones are held back, or None for no limit. See
         `retry_limit`."""
         self.keeps_later_changes = False
-        """Whether the power cuts after its fault lose nothing. No command repeats such a run, so it is never reported."""
+        """Whether the power cuts after its fault lose nothing. No command repeats such a run, so it is never
+        reported."""
         self.needs_no_loss = False
         """Whether a run with the same fault and `keeps_later_changes` has failed in the same way."""
         self.series = cuts[0].series if cuts else ""
@@ -197,7 +198,8 @@ class SweepRun(trio.abc.Instrument):
         everything."""
         self.crashes: list[CrashRecord] = []
         self.active: set[str] = set()
-        """The swept hosts that have had a packet or a lookup. The point itself belongs to only one of two such hosts."""
+        """The swept hosts that have had a packet or a lookup. The point itself belongs to only one of two such
+        hosts."""
         self.fault = ""
         """The description of the injected fault for reports, or "" if there was none or it was a power cut."""
         self.advice: list[str] = []
@@ -310,7 +312,8 @@ class SweepRun(trio.abc.Instrument):
     def _point(self, host: str, where: str, kinds: tuple[str, ...]) -> FaultPoint:
         return FaultPoint(host, where, self._world.clock.now, self._world.trace.hexdigest(), kinds)
 
-    # --- other faults than power cuts ----------------------------------------------------------------------------------
+    # --- other faults than power cuts
+    # ----------------------------------------------------------------------------------
 
     def is_counting_points(self, *, series: str) -> bool:
         """Return whether this run is still looking for points of `series` at which to inject its first fault."""
@@ -319,8 +322,8 @@ class SweepRun(trio.abc.Instrument):
         return not self.cuts or series == self.series
 
     def offer_fault(self, host: str, where: str, kinds: tuple[str, ...], *, series: str = "") -> str:
-        """Tell the sweep that one of these `kinds` of fault could be injected now, on `host` at the place `where`. Return
-        the kind that the caller must inject, or ""."""
+        """Tell the sweep that one of these `kinds` of fault could be injected now, on `host` at the place `where`.
+        Return the kind that the caller must inject, or ""."""
         if not self.is_counting_points(series=series):
             return ""
         if series and not self.cuts:
@@ -343,7 +346,8 @@ class SweepRun(trio.abc.Instrument):
         disk.log = disk.log or CallLog()
         disk.log.add("-- killed and restarted --", None)
 
-    # --- power cuts ----------------------------------------------------------------------------------------------------
+    # --- power cuts
+    # ----------------------------------------------------------------------------------------------------
 
     def _check_renames(self, host: HostFiles) -> None:
         """Record a gap for the summary if `host` continues after a rename of which only the source directory was
@@ -414,8 +418,8 @@ class SweepRun(trio.abc.Instrument):
         return loss if loss == "lost" or host.name == self.struck[-1].host else ""
 
     def _state_of(self, cut: PlannedFault, host: HostFiles, disk: HostFolder) -> DiskCrashState | None:
-        """Return the `DiskCrashState` that `cut` names. Return None if its loss is one of `NAMED_CRASH_LOSSES`, or if there
-        is no such state."""
+        """Return the `DiskCrashState` that `cut` names. Return None if its loss is one of `NAMED_CRASH_LOSSES`, or if
+        there is no such state."""
         rng = host.system.simulation.rng("states", cut.number)
         if cut.loss in NAMED_CRASH_LOSSES:
             self.states = DiskStates(disk.unsynced(), rng) if cut.loss == "lost" and cut is self.cuts[-1] else None

@@ -1,4 +1,5 @@
-"""One test for each report, with the kind of fault that the report names. Each imports its package from `PYTHONPATH`."""
+"""One test for each report, with the kind of fault that the report names. Each imports its package from
+`PYTHONPATH`."""
 
 import io
 import json

@@ -1,7 +1,7 @@
 """For each library, the two functions that the example's `Trial` needs. None of them knows the bug.
 
-Each imports its library itself, because only one is installed at a time. Pools have one connection, so that callers wait
-for each other. A client library talks to a minimal server of ours, and a server to a minimal client.
+Each imports its library itself, because only one is installed at a time. Pools have one connection, so that callers
+wait for each other. A client library talks to a minimal server of ours, and a server to a minimal client.
 """
 
 import asyncio
