@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from _pytest.mark.expression import Expression
 
-from shardkv.tools.cluster.processes import PEER_PORT_RANGE, PORT_SLICE_ENV_VAR, SHARDKV_IMPORT_ROOT, free_ports
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, PEER_PORT_RANGE, PORT_SLICE_ENV_VAR, free_ports
 from shardkv.tools.simulate.parameters import draw_parameters
 
 MAKE = """#!/bin/sh
@@ -30,7 +30,7 @@ STEPS |= {"test", "test-medium", "test-processes", "test-virtual", "test-rest", 
 
 
 def start(folder: Path, *steps: str, **what: str) -> subprocess.Popen[str]:
-    shutil.copytree(SHARDKV_IMPORT_ROOT / ".ci", folder / ".ci")
+    shutil.copytree(PACKAGE_IMPORT_ROOT / ".ci", folder / ".ci")
     for name, text in PROGRAMS.items():
         (folder / name).write_text(text)
         (folder / name).chmod(0o755)
@@ -62,7 +62,7 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
         words = ["make", "--dry-run", *call.split(" ", 1)]
         env = {"PATH": os.environ["PATH"]}
         said = subprocess.run(
-            words, cwd=SHARDKV_IMPORT_ROOT, env=env, stdout=subprocess.PIPE, text=True, check=True
+            words, cwd=PACKAGE_IMPORT_ROOT, env=env, stdout=subprocess.PIPE, text=True, check=True
         ).stdout
         for selection, options in re.findall(r'-m pytest -m "(.*)"(.*)', said):
             assert re.fullmatch(
@@ -80,7 +80,7 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
 
 def test_half_of_the_seeds_run_the_real_peer() -> None:
     first, count = map(
-        int, re.findall(r"FIRST_SEED=(\d+) SEEDS=(\d+)", (SHARDKV_IMPORT_ROOT / ".ci/run").read_text())[0]
+        int, re.findall(r"FIRST_SEED=(\d+) SEEDS=(\d+)", (PACKAGE_IMPORT_ROOT / ".ci/run").read_text())[0]
     )
     assert sorted(draw_parameters(seed).tcp for seed in range(first, first + count)) == [False] * 5 + [True] * 5
 
@@ -146,7 +146,7 @@ def test_each_step_has_its_cpu_time(tmp_path: Path) -> None:
 
 def with_our_conftest(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "pytest", "-p", "shardkv", "-p", "tests.conftest", *options]
-    env = {**os.environ, "PYTHONPATH": str(SHARDKV_IMPORT_ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    env = {**os.environ, "PYTHONPATH": str(PACKAGE_IMPORT_ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True)
 
 

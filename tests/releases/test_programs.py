@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT
 from tests.support.release_programs import FIRST, first_release_blocks, release_files, run_python, write_files
 from tests.surface.lines import FILE as SURFACE
 
@@ -115,7 +115,7 @@ def projects() -> list[tuple[str, str]]:
     for name in ("controllers", "library"):
         current = {
             file.name: file.read_text(encoding="utf-8")
-            for file in sorted(SHARDKV_IMPORT_ROOT.glob(f"docs/examples/{name}/*.py"))
+            for file in sorted(PACKAGE_IMPORT_ROOT.glob(f"docs/examples/{name}/*.py"))
         }
         versions.pop(str(current), None)
     return [(release, name) for release, name in versions.values() if example(release, name)]
@@ -147,7 +147,7 @@ def test_their_other_examples_are_still_those_of_the_docs(release: str) -> None:
         if "/kubernetes/" in path and release in ("d33f166", "5b3992d"):
             assert text == release_files("5b3992d")[path], path
         elif path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
-            assert (SHARDKV_IMPORT_ROOT / path).read_text(encoding="utf-8") == text, path
+            assert (PACKAGE_IMPORT_ROOT / path).read_text(encoding="utf-8") == text, path
 
 
 @pytest.mark.parametrize("release", LATER[1:])

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from shardkv.store.failpoints import FAILPOINTS
 from shardkv.tools.cli import legacy as commands
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT
 from shardkv.tools.legacy import names
 from tests.mutants.catalogue import MUTANTS
 from tests.support.release_programs import run_python
@@ -74,7 +74,7 @@ def test_a_cluster_with_the_old_option_failpoints_and_keys(tmp_path: Path, monke
     try:
         run_python(
             f"{SHARDKV} up --detach --retain-bases 5 --ctrl-peers 1 --groups 1 --replicas 1",
-            SHARDKV_IMPORT_ROOT / "docs",
+            PACKAGE_IMPORT_ROOT / "docs",
         )
         armed = {row["name"] for row in rows("failpoints", "server-1-0", "purge.done=sleep:1") if row["armed"]}
         status = rows("status")
@@ -160,7 +160,7 @@ def test_scenarios_and_powercut_run_in_a_checkout(tmp_path: Path) -> None:
 @pytest.mark.medium
 def test_without_a_checkout_they_say_where_they_are(tmp_path: Path) -> None:
     shutil.copytree(
-        SHARDKV_IMPORT_ROOT / "shardkv", tmp_path / "shardkv", ignore=shutil.ignore_patterns("__pycache__", "*.so")
+        PACKAGE_IMPORT_ROOT / "shardkv", tmp_path / "shardkv", ignore=shutil.ignore_patterns("__pycache__", "*.so")
     )
     (line,) = run_python(f"{SHARDKV} powercut store", tmp_path, 3).splitlines()
     assert "`python -m tests.powercut` in a checkout" in line

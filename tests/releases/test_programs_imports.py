@@ -16,7 +16,7 @@ from shardkv.raftlog.types import LogId
 from shardkv.testing import ProcessCluster, SimCluster, SimpleMachine, Simulation
 from shardkv.tools.chaos.faults import parse_fault_names
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT
 from shardkv.tools.legacy import chaos, imports, names, sim
 from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.proxy import CUT, PERFECT, open_proxy
@@ -49,7 +49,7 @@ except ModuleNotFoundError as error:
     print(error)
 """
     assert (
-        run_python(["-W", "error", "-c", program], SHARDKV_IMPORT_ROOT / "docs")
+        run_python(["-W", "error", "-c", program], PACKAGE_IMPORT_ROOT / "docs")
         == "[]\nNo module named 'tools.nothing'\n"
     )
 
@@ -75,7 +75,7 @@ print(tools.WHOSE, ctrler.WHOSE, store.mine.WHOSE, store.engine.ReadTxn.__module
 """
     own = dict.fromkeys(("tools/__init__.py", "ctrler.py", "store/mine.py"), "WHOSE = 'own'")
     write_files(tmp_path, own | {"program.py": program, "site/shardkv/__init__.py": ""})
-    (tmp_path / "site/shardkv/__init__.py").write_text(f"__path__ = [{str(SHARDKV_IMPORT_ROOT / 'shardkv')!r}]")
+    (tmp_path / "site/shardkv/__init__.py").write_text(f"__path__ = [{str(PACKAGE_IMPORT_ROOT / 'shardkv')!r}]")
     said = run_python("-S program.py", tmp_path, PYTHONPATH=str(tmp_path / "site"))  # as if installed from a wheel
     assert said == "own own own shardkv.store.engine None\n"
 

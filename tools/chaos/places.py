@@ -21,7 +21,7 @@ from random import Random
 
 import trio
 
-from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT
 
 SMALL_DISK_BYTES = 320 << 20
 """The size of a small disk. A peer never needs that much in a run, even with its reserves."""
@@ -139,7 +139,7 @@ class PowerLossDisk(Place):
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
-            env={**os.environ, "PYTHONPATH": str(SHARDKV_IMPORT_ROOT)},
+            env={**os.environ, "PYTHONPATH": str(PACKAGE_IMPORT_ROOT)},
         )
         with trio.move_on_after(MOUNT_TIMEOUT_S):
             while not self.directory.is_mount() and self._process.poll() is None:

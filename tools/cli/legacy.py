@@ -105,9 +105,9 @@ def _old_powercut(words: list[str]) -> list[str] | None:
 def _run_tests(name: str, words: list[str]) -> None:
     """Replace this process with `python -m tests.NAME`, passing on `words` with old bug names translated. Fail if this
     is not a source checkout."""
-    from shardkv.tools.cluster.fork_server import SHARDKV_IMPORT_ROOT, child_environment
+    from shardkv.tools.cluster.fork_server import PACKAGE_IMPORT_ROOT, child_environment
 
-    if not (SHARDKV_IMPORT_ROOT / "tests" / name / "__main__.py").exists():
+    if not (PACKAGE_IMPORT_ROOT / "tests" / name / "__main__.py").exists():
         instead = f"python -m tests.{name}"  # tidy: the name is one of ours
         fail(f"this command tests shardkv itself: run `{instead}` in a checkout of it", EXIT_UNREACHABLE)
     renamed = [

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT, child_environment
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, child_environment
 
-EXAMPLE = SHARDKV_IMPORT_ROOT / "docs" / "examples" / "counter"
+EXAMPLE = PACKAGE_IMPORT_ROOT / "docs" / "examples" / "counter"
 
 
 def play(folder: Path, seconds: str) -> subprocess.CompletedProcess[str]:

@@ -21,10 +21,10 @@ from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call, load_system
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT, ProcessError
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, ProcessError
 from shardkv.tools.proxy import CUT
 
-EXAMPLES = SHARDKV_IMPORT_ROOT / "docs" / "examples" / "servers"
+EXAMPLES = PACKAGE_IMPORT_ROOT / "docs" / "examples" / "servers"
 
 SERVER = """
 import json, os, socketserver, sys

@@ -24,7 +24,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.processes import SHARDKV_IMPORT_ROOT, PeerProcess, free_ports
+from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
@@ -53,7 +53,7 @@ class LocalMachineCluster(LocalCluster):
         peer = ("-m", "shardkv.tools.testkit.state_machines.machine_peer", f"{module}:{self.machine.__qualname__}")
         process.program = (*child_options_for_old_imports("-m"), *peer)
         home = Path(inspect.getfile(self.machine)).absolute().parents[module.count(".")]
-        process.environment["PYTHONPATH"] = os.pathsep.join((str(SHARDKV_IMPORT_ROOT), str(home)))
+        process.environment["PYTHONPATH"] = os.pathsep.join((str(PACKAGE_IMPORT_ROOT), str(home)))
         return process
 
     def _planned(self, layout: Layout) -> Manifest:
