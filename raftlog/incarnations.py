@@ -37,7 +37,8 @@ class Sender(NamedTuple):
     id: PeerId
     incarnation: int
     yields: bool = False
-    """Whether the sender's program follows rule 3. Programs before 0.9.0 do not promise that."""
+    """Whether the sender promises not to campaign once its log shows that its disk was replaced (rule 3 above). Peers
+    before 0.9.0 do not."""
 
 
 def reason_to_ignore_sender(

@@ -9,9 +9,9 @@ given address turns out to be a peer of a shard group, the controllers that it n
 Only the new ones know better. So peers and clients ask all (`ask_all`), and the highest epoch wins. A controller that
 does not lead adds its epoch to NOT_LEADER, so one new controller is enough to outweigh the old ones.
 
-A leader that is in contact with all its members ends its reply to STANDING with the `hash_addresses` their addresses.
-If these are exactly the addresses that a peer knows, no new controller is at any of them, so `poll` asks only the
-leader until its reply changes.
+A leader that is in contact with all its members ends its reply to STANDING with the `hash_addresses` of their
+addresses. If these are exactly the addresses that a peer knows, no new controller is at any of them, so `poll` asks
+only the leader until its reply changes.
 """
 
 from __future__ import annotations

@@ -241,7 +241,8 @@ class ShardRecord(NamedTuple):
     has got.
 
     The following numbers move with the shard and never decrease. `changes` counts the changes of keys, and `removed` is
-    the number of the last change that removed a key. `time_ms` is the latest time by which keys of this shard have
+    the number of the last change that removed a key. Both skip ahead, as if a key had been removed, when a frozen
+    shard's move is cancelled or its floor is raised. `time_ms` is the latest time by which keys of this shard have
     expired. `floor` is 0 unless the shard was restored from an old copy: each write then gets a version above the floor
     (`shardkv.wire.shard_copy.with_floor`).
 

@@ -59,7 +59,8 @@ def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
 
 
 def consume_marker(directory: Path) -> None:
-    """Delete the marker durably, because the peer is about to outdate its copy. Raises `OSError`."""
+    """Durably delete the marker that lets a start put the rescued copy of the databases back. The peer is about to
+    write, which makes that copy stale. Raises `OSError`."""
     if (directory / PUT_BACK_MARKER_FILE).exists():
         sync_directory(directory)  # a start that was killed may have left its last rename unsynced
         (directory / PUT_BACK_MARKER_FILE).unlink()

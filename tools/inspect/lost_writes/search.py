@@ -282,7 +282,8 @@ class _LostWriteSearch:
         return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
 
     def _fill_database(self, progress: ProgressCallback) -> None:
-        """Outline every disk, and replay the shards for which that does not rule out a loss."""
+        """Read a summary of each disk to find the shards that may have lost writes, and replay those shards into the
+        search's database."""
         # The cluster's side is read last: running peers go on meanwhile.
         logs = sorted(self.logs.values(), key=lambda log: self._is_representative(log.disk))
         # Not every disk knows the cluster's number of shards. The sides are asked first.

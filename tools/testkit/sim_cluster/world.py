@@ -75,7 +75,8 @@ class SimWorld:
         """Whether a peer processes each message as soon as it arrives, like a real peer. Otherwise it first collects
         all messages that arrive at the same time."""
         self._watch: InvariantMonitor | None = None
-        """The monitor that checks each step of every peer started after it is set, or None for no checks."""
+        """The monitor that checks each step of the peers that start after it is set, except those of copied groups
+        (`SimGroup._start_copy`). None for no checks."""
         self._audit: AuditResults | None = None
         """The collector of audit results for peer restarts. If it is None, restarts are not audited."""
         self._story: list[tuple[float, str]] = []
