@@ -4,8 +4,9 @@ step.
 `check` looks at one core, `check_transition` at its change since the last check, and `check_effects` at what it
 returns. `GroupHistoryChecker` watches all cores of a group, and remembers what they must never contradict (figure 3).
 
-**The rule of this module**: a check reads a core and never changes it. It looks only at entries above the commit
-index, so it costs the same for a long log. Only `GroupHistoryChecker.check_logs` compares whole logs.
+**The rule of this module**: a check reads a core and never changes it. The checks of one core do not go through its
+committed entries, so they cost the same for a long log. `GroupHistoryChecker` goes through them when they are newly
+committed, after a restart, and for a new leader. Its `check_logs` compares whole logs.
 """
 
 from __future__ import annotations

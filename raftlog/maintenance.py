@@ -6,8 +6,8 @@ still has every entry that state/ lacks.
 **Compaction has two steps.** First, the log's base moves forward. This saves memory, and the next start reads less.
 Second, the old entries are deleted from the disk. The second step waits while another peer still needs them: a live
 peer that is behind, or one that is getting a snapshot. Otherwise a slow follower would need the next snapshot as soon
-as it had installed the last one. Followers keep these entries too (`Heartbeat.oldest_index_followers_need`), so a new
-leader can go on without sending a snapshot.
+as it had installed the last one. Followers keep these entries too (`Heartbeat.keep_from`), so a new leader can go on
+without sending a snapshot.
 """
 
 from __future__ import annotations

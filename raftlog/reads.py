@@ -3,9 +3,9 @@
 A read needs a state with everything that was committed when the read came in, and a majority that confirms the leader.
 The leader's state is up to date as soon as it has applied what it knows to be committed. So a small read is executed
 *early*, while the heartbeat round is under way, and answered when the round is confirmed. Each turn of the node
-executes and answers only a few reads, for `READ_TIME_PER_TURN_S` at most. So heartbeats are never late, however many
-long scans wait. The long reads of callers with different tokens are served round-robin. While writes or small reads
-wait, a long read is followed by a short pause.
+executes and answers only a few reads, within a limit of time (`READ_TIME_PER_TURN_S`, `LONG_READ_TIME_PER_TURN_S`) that
+the last one may overrun. So heartbeats do not get later, however many long scans wait. The long reads of callers with
+different tokens are served round-robin. While writes or small reads wait, a long read is followed by a short pause.
 """
 
 from __future__ import annotations

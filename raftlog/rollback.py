@@ -19,9 +19,8 @@ that recovers from damage knows that it lacks entries. For it, only a position b
 
 **The way back.**
 
-1. The follower saves that it is recovering, to a position that it does not know yet
-   (`CoreState.awaits_release_after_rollback`). Then it sends a *report* with each reply to a heartbeat, to every
-   leader.
+1. The follower saves that it is recovering, to a position that it does not know yet (`CoreState.went_back`). Then it
+   sends a *report* with each reply to a heartbeat, to every leader.
 2. The leader forgets what the peer has acknowledged, and appends an empty entry E. It does not count the peer any more,
    whatever late replies say. It *fills* the peer, that is, sends it the missing entries, like any other peer that is
    behind.

@@ -87,7 +87,7 @@ class Leader:
     context_for_all: int = 0
     """The last heartbeat round that went to all peers."""
     keep_from: int = 0
-    """See `Heartbeat.oldest_index_followers_need`. Computed at each regular heartbeat."""
+    """See `Heartbeat.keep_from`. Computed at each regular heartbeat."""
     wide_rounds: int = 0
     """The number of upcoming read rounds that ask all peers at once, because a recent round had to ask them all in the
     end."""

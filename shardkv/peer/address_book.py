@@ -5,9 +5,9 @@ Peers do not dial addresses from the log: a group whose addresses have all chang
 them. Instead a peer names its own address in each handshake. If it has no connection to a member, it tries the address
 that this member has named, and asks the other members. That is also how it finds out that it was removed.
 
-**The rule**: an address is replaced only if the peer does not answer there, and does at the new one. What is learned is
-kept in a file, with what the settings said then. If they say something else at the next start, the settings take
-precedence.
+**The rule**: a member's address is replaced only if it does not answer there, and does at the new one.
+(`set_controllers` makes no such check.) What is learned is kept in a file, with what the settings said then. If they
+say something else at the next start, the settings take precedence.
 """
 
 from __future__ import annotations

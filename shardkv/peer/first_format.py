@@ -1,5 +1,5 @@
-"""Recognizes data and settings in the first release's format, and words the advice on upgrading them. Only
-`shardkv upgrade` reads such data.
+"""Recognizes data and settings in the first release's format, and words the advice on upgrading them. A peer refuses
+such data, and `shardkv upgrade` converts it.
 
 Its stamp and the `format` of its settings are those of the release after it. But its state/ has no table for keys that
 expire, and its settings have no secret.

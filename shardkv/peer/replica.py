@@ -239,8 +239,8 @@ class Replica(ABC):
 
     @abstractmethod
     def on_shortage(self, text: str) -> None:
-        """Set `shortage` to `text`, which is "" if there is enough disk space again. During a shortage, only deletes
-        are accepted."""
+        """Set `shortage` to `text`, which is "" if there is enough disk space again. During a shortage, only commands
+        that do not grow the state are accepted, such as deletes."""
 
     @abstractmethod
     def reading(self) -> AbstractContextManager[ReadTxn]:

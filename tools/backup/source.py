@@ -1,7 +1,7 @@
 """Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `FrozenGroupStandIn` acts as the source group of a
 move, which has already frozen them.
 
-    source = ShardSource(StoredShards(view.machine, view.state, time_ms), floor=first_count(num))
+    source = FrozenGroupStandIn(PeerStateShardRows(machine, view, time_ms), floor=counter_base_of_config(num))
     await Mover(change, stored, report, now, level=level).move(Move(shard, source, target))
 
 The keys come from a peer's state (`PeerStateShardRows`), from a backup (`shardkv.tools.backup.spool`), or there are

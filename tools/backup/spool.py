@@ -1,7 +1,7 @@
 """The keys of a backup, sorted into any number of shards: `ReadOnlyShardRows` for a `FrozenGroupStandIn`.
 
-    with open_backup(file) as reader, closing(Spool(reader, shards, wall_ms, only={3, 7})) as keys:
-        source = ShardSource(keys, floor)
+    with open_backup(file) as reader, closing(BackupSortedByShard(reader, shards, wall_ms, only={3, 7})) as keys:
+        source = FrozenGroupStandIn(keys, floor)
 
 The keys go through a temporary file (`shardkv.tools.backup.sorter`). Each shard of the backup has its own clock. Here
 all expiry times are converted to the wall clock, so a key expires when it would have without the restore.
