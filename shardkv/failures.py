@@ -6,8 +6,9 @@ changed, and it must not go on.
 
 **The rule**: an error ends the peer if it is a `StoreError`, or has come out of the code of Raft or of the store. The
 traceback decides this, not the type, since an `IndexError` may come from anywhere. In a peer, only Raft's code and a
-kvsrv call `apply`, and a kvsrv's code counts as Raft's. The modules in `_NONFATAL_MODULE_PREFIXES` do not. Whatever a
-server hands to Raft to be called later must catch its own errors, or they would come out of Raft's code too.
+kvsrv call `apply`, and a kvsrv's code counts as Raft's. The modules in `_NONFATAL_MODULE_PREFIXES` do not count as
+Raft's. Whatever a server hands to Raft to be called later must catch its own errors, or they would come out of Raft's
+code too.
 """
 
 from __future__ import annotations
