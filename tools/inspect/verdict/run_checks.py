@@ -341,8 +341,9 @@ def verify_places(
 ) -> tuple[list[Row], tuple[str, ...]]:
     """Run all checks on `paths`, and return the result for `verify`: a row for each place, and `Verdict.gaps`.
 
-    There is a row {place, findings, opened, unchecked} for each place that was read, then for each other place with a
-    fault. `findings` are the texts of all damage and of all losses. `opened` is false if there was nothing to read.
+    There is a row {place, findings, opened, unchecked} for each place that was read (except old disks and those of
+    retired groups), then for each other place with a fault. `findings` are the texts of all damage and of all losses.
+    `opened` is false if there was nothing to read.
     """
     verdict, disks = _judge_scope(discover_peers(paths), progress)
     rows: dict[str, Row] = {

@@ -62,8 +62,8 @@ class RebuildBroken(AssertionError):
 
 
 def has_rebuild(params: SimParameters) -> bool:
-    """Return whether the world `params` ends with a rebuild of the controllers. It never does if a disk may be nearly
-    full."""
+    """Return whether the world `params` has drawn a rebuild of the controllers. It never has if a disk may be nearly
+    full. `order` still skips the rebuild in a world with `ProceduresPhase`."""
     return not params.ends_nearly_full and sub_rng(params.seed, "trait", "rebuild").random() < REBUILD_SEED_SHARE
 
 

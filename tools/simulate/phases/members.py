@@ -61,8 +61,8 @@ class MembersBroken(AssertionError):
 
 
 def has_member_changes(params: SimParameters) -> bool:
-    """Return whether the world `params` has the membership phase. It never does if a disk may be nearly full, or after
-    a rebuild."""
+    """Return whether the world `params` has drawn the membership phase. It never has if a disk may be nearly full, or
+    if it has drawn a rebuild. `order` still skips the phase in a world with `ProceduresPhase`."""
     possible = not (params.ends_nearly_full or has_rebuild(params))
     return possible and sub_rng(params.seed, "trait", "members").random() < MEMBER_CHANGE_SEED_SHARE
 

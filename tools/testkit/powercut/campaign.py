@@ -13,7 +13,7 @@ A state is named by the step at which the power was cut (the *cut*), and by whic
 
 All kinds but the first are tried only at the riskiest moments: just before a sync ends, while a write is in progress,
 when the program prints or sends something, and at its end. A seed decides the order of the states. Equal states are
-checked once.
+checked once, unless the program's promises differ.
 """
 
 from __future__ import annotations
@@ -425,8 +425,8 @@ def run_campaign(
 ) -> CampaignReport:
     """Check about `states` distinct crash states of `recorded`, or all if there are fewer, and return the report.
 
-    The files of each failed state are saved below `keep`. `on_result` is a progress callback, which receives the number
-    of distinct states so far.
+    The files of each failed state are saved below `keep`. `on_progress` is a callback, which receives the number of
+    distinct states so far.
     """
     began = monotonic()
     recording = recorded.recording
@@ -507,7 +507,7 @@ class _CrashStateBuildPass:
     ) -> None:
         """Build each state of `batch`, which must be sorted by cut, and queue it for checking unless it is in `seen`.
 
-        This updates `seen` and `contents` (the digests of the files), and calls `on_result` after each queued state.
+        This updates `seen` and `contents` (the digests of the files), and calls `on_progress` after each queued state.
         """
         kinds = Counter(self.report.kinds)
         self.report.looked = dict(sorted((Counter(self.report.looked) + Counter(_count_by_kind(batch))).items()))

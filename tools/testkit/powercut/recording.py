@@ -2,9 +2,9 @@
 `Recording`.
 
 It follows all of the program's processes, and tracks the file that each descriptor refers to. Operations that the disk
-model does not support raise `BadTrace` and are never ignored: writes through a memory map or `splice`, renames out of
-the folder, and new symbolic links. The calls in `REFUSED_SYSCALLS` are made to fail with ENOSYS, so that the program
-falls back to ordinary writes.
+model does not support raise `BadTrace`: writes through a memory map (except to the files of `MMAPPED_FILE_SUFFIXES`) or
+`splice`, renames out of the folder, and new symbolic links (which only the parser of `check_crashes` supports). The
+calls in `REFUSED_SYSCALLS` are made to fail with ENOSYS, so that the program falls back to ordinary writes.
 
 A line of the trace is `PID name(arguments) = result`. If another thread's call came in between, it has two halves:
 `PID name(arguments <unfinished ...>` and `PID <... name resumed>rest) = result`. All strings are in hex (`-xx`), so

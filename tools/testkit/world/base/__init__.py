@@ -1,6 +1,6 @@
 """The foundation of the simulator, which all its other parts use: tasks, virtual time, randomness and patching.
 
-system             `System` and `Simulation`: what every part knows of a host and of a world
+system             `HostCoreState` and `Simulation`: what every part knows of a host and of a world
 current            which host the running code belongs to; the simulator's errors
 tasks              stop and end a host's tasks from outside
 hangs              where each task waits

@@ -2,9 +2,9 @@
 
 A *stand-in* is a function that replaces a real one. It checks its caller: programs on a simulated host get the
 simulated behaviour, and all other code (another thread, or code that has kept a reference after the world has ended)
-gets the real one. While a world runs, the stand-ins replace the real functions in all loaded modules, including where a
-module has imported one by name (`from os import read`). Clocks (`time_calls`), name resolution and `os.urandom` are
-changed in place instead, and no class is replaced.
+gets the real one. While a world runs, the stand-ins replace the real functions in all loaded modules but the
+simulator's own, including where a module has imported one by name (`from os import read`). Clocks (`time_calls`), name
+resolution and `os.urandom` are changed in place instead, and no class is replaced.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
 HostHandler = Callable[..., Any]
 
 REPLACED_FUNCTIONS: dict[int, tuple[Any, Any]] = {}
-"""The functions that a world replaces in all modules. For the id of each real function: that function, and its
-stand-in."""
+"""The functions that a world replaces in all modules but the simulator's own. For the id of each real function: that
+function, and its stand-in."""
 
 
 def patch_function(real: Any, part: type = HostCoreState) -> Callable[[HostHandler], HostHandler]:
@@ -245,7 +245,8 @@ _globals_to_swap: list[tuple[ModuleType, str]] = []
 
 
 def _swap_in_modules(table: dict[int, Any]) -> None:
-    """In all loaded modules, replace each global whose id is a key of `table` by the value there.
+    """In all loaded modules but the simulator's own, replace each global whose id is a key of `table` by the value
+    there.
 
     The locations are cached, because each world does this twice, and most modules have nothing to replace.
     """
