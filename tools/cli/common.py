@@ -1,15 +1,16 @@
 """What the commands share: exit codes, one-line error messages, the options that locate the cluster, and output
 helpers.
 
-The exit codes of every command are: 0 done; 1 negative result (no such key, another version, problems found, a failed
-run); 2 wrong options or a wrong file; 3 something cannot be opened, reached or done in time; 4 the outcome of a write
-is unknown.
+The usual exit codes are: 0 done; 1 negative result (no such key, another version, problems found, a failed run); 2
+wrong options or a wrong file; 3 something cannot be opened, reached or done in time; 4 the outcome of a write is
+unknown. `check` also uses 4 for an unknown verdict, `chaos` adds 5, and `lock` passes on its command's code. Ctrl-C
+gives 130, and `main` has the codes for a bug and a closed pipe.
 
 A command need not catch errors: `LazyGroup` prints each error that `one_line_errors` knows as one line. `parameters`
 and `streams` describe the other behaviour that all commands share.
 
 Results go to standard output, and everything else to standard error. Progress is shown only if standard error is a
-terminal.
+terminal, except for the steps of a migration (`upgrade`).
 """
 
 from __future__ import annotations

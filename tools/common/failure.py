@@ -6,8 +6,9 @@ import sys
 from typing import NoReturn
 
 EXIT_NEGATIVE, EXIT_USAGE, EXIT_UNREACHABLE, EXIT_OUTCOME_UNKNOWN = 1, 2, 3, 4
-"""The exit codes that all commands share: 1 for a negative result, 2 for bad options or a bad file, 3 if something
-could not be opened, reached or done in time, and 4 if the outcome of a write is unknown."""
+"""The usual exit codes of the commands (`shardkv.tools.cli.common` names the exceptions): 1 for a negative result, 2
+for bad options or a bad file, 3 if something could not be opened, reached or done in time, and 4 if the outcome of a
+write is unknown."""
 
 
 class Failure(Exception):

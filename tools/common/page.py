@@ -9,9 +9,10 @@ The classes of this module describe *what* a page shows. The `page*` files next 
     Widget       a block that brings its own markup, such as the log browser
     Bars, Lines  charts; `svg` writes them as a file of their own
 
-A page is one file and loads nothing from elsewhere. The template engine escapes every value. Without JavaScript, all
-panes are stacked vertically, and the selection, the rates and the entries of logs are missing. A page stays usable with
-10,000 events: spans that are too narrow to be seen alone are drawn as one, and a long list shows only its last rows.
+A page is one file and loads nothing from elsewhere. The template engine escapes every value except a `Widget`'s markup.
+Without JavaScript, all panes are stacked vertically, and the selection, the rates and the entries of logs are missing.
+A page stays usable with 10,000 events: spans that are too narrow to be seen alone are drawn as one, and a long list
+shows only its last rows.
 """
 
 from __future__ import annotations

@@ -283,8 +283,8 @@ class ManifestCache:
         return manifest
 
     def _cache_key(self) -> list[object]:
-        """Return all that `read_manifest` depends on. It uses the files' contents, because timestamps are too coarse to
-        show every change."""
+        """Return what `read_manifest` depends on, except the contents of the file that SHARDKV_CA names. It uses the
+        files' contents, because timestamps are too coarse to show every change."""
         return [os.environ.get("SHARDKV_TOKEN"), os.environ.get("SHARDKV_CA"), *map(_contents_or_errno, self._paths)]
 
 

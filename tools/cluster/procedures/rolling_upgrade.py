@@ -1,7 +1,6 @@
-"""The last step of a rolling upgrade: raise the level of a running cluster (`shardkv upgrade_cluster_level`).
+"""The last step of a rolling upgrade: raise the level of a running cluster (`shardkv upgrade`).
 
-This module makes sure that every member offers the level. The controllers do the rest
-(`shardkv.ctrler.upgrade_cluster_level`).
+This module makes sure that every member offers the level. The controllers do the rest (`shardkv.ctrler.upgrade`).
 
 **The rule**: it keeps no state of its own, so it can be killed and run again.
 """

@@ -258,7 +258,8 @@ class Health:
         return [group for gid, group in self.groups.items() if gid not in self.unused]
 
     def is_fine(self) -> bool:
-        """Return whether every shard is served, no peer has a problem, and nothing is waiting for the operator."""
+        """Return whether every shard is served, no peer of a group in use has a problem, and nothing is waiting for the
+        operator."""
         works = all(group.leader is not None and not any(group.problems.values()) for group in self.used)
         return works and self.routing is not None and not (self.unserved or any(step.is_due for step in self.steps))
 

@@ -1,8 +1,9 @@
 """The modules that open, decode and verify one peer's files.
 
-**The rule**: this code runs only in the process that `shardkv.tools.inspect.verbs` starts for a question, because a
-damaged LMDB file can kill the process that maps it. The code changes no file of the peer.
-`shardkv.tools.inspect.cluster` starts that process, and `shardkv.tools.inspect.queries` has most of its answers.
+**The rule**: `inspect` runs this code only in the process that `shardkv.tools.inspect.verbs` starts for a question,
+because a damaged LMDB file can kill the process that maps it. (`shardkv recover` and the migration call it in their own
+process.) The code changes no file of the peer. `shardkv.tools.inspect.cluster` starts that process, and
+`shardkv.tools.inspect.queries` has most of its answers.
 
 A peer has a *log* of entries, a *stored state* that is the result of the entries up to some index, and a *recent past*,
 which is an undo log of that state. The *window* is the range of entries for which the state before and after can be

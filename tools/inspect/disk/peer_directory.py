@@ -7,7 +7,8 @@ checks that they belong to one peer, and gives consistent views of them.
 
 A running peer is read through LMDB's table of readers. Of a stopped one no byte changes: see `stopped_peer_guard`.
 
-Peers are opened only in a separate reader process, whose death does no harm: see `verbs`.
+`inspect` opens peers only in a separate reader process, whose death does no harm: see `verbs`. `shardkv recover` and
+the migration open them in their own process.
 """
 
 from __future__ import annotations

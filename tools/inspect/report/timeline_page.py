@@ -526,8 +526,8 @@ def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
 
 
 def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | None) -> Grid:
-    """Return the table of all events. For a failed test, it also has the test's steps with their source locations, and
-    the test's error."""
+    """Return the table of the events. Only for a failed test, it also has the test's steps with their source locations,
+    and the test's error."""
     failure = record.failure if record else None
     sources = {(round(step.time_ms), step.text): step.describe() for step in record.steps} if record else {}
     if record and failure:
