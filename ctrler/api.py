@@ -423,7 +423,7 @@ class ControllerClient:
 async def upgrade_cluster_level(
     client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S
 ) -> None:
-    """Raise the controllers and all groups to `level` (`shardkv.ctrler.upgrade_cluster_level`).
+    """Raise the controllers and all groups to `level` (`shardkv.ctrler.upgrade`).
 
     The caller must have checked that the programs of all peers support it. Raises `Refused`, `Maybe` or `Unavailable`,
     and may be called again after any of them.

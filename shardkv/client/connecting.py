@@ -58,7 +58,8 @@ class _AsyncOnlyContext(Generic[T]):
         raise AttributeError(f"there is no {name!r} before the client is open: {vars(self).get('_advice')}")
 
 
-def _make_unopened_client(
+# The pickles of clients name this function, so it must keep its name and its module.
+def _unopened(
     kind: type[TcpRpcClient],
     addresses: tuple[str, ...],
     *,
@@ -101,7 +102,7 @@ async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Cli
     """
     addresses, options = _resolve_cluster(where, options)
     kind = TcpRpcClient if trio.lowlevel.in_trio_run() else SharedRpcClient
-    async with open_client(*_make_unopened_client(kind, addresses, **options)) as client:
+    async with open_client(*_unopened(kind, addresses, **options)) as client:
         yield client
 
 

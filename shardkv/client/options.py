@@ -55,7 +55,8 @@ class Options(TypedDict, total=False):
     """Other addresses to dial: the client dials `routes[address]` instead of `address`."""
 
 
-class _RedactedTokenText(str):
+# The pickles of clients name this class, so it must keep its name and its module.
+class _Unshown(str):
     """A token's text whose `repr` is redacted, because pytest prints the arguments of each function in a traceback."""
 
     def __repr__(self) -> str:
@@ -89,13 +90,13 @@ def find_token(
 
 def _default_token(folder: Path) -> Token | None:
     """Read the token from SHARDKV_TOKEN, or else from the cluster's directory. A `ValueError` names its source."""
-    if text := _RedactedTokenText(os.environ.get("SHARDKV_TOKEN", "")):
+    if text := _Unshown(os.environ.get("SHARDKV_TOKEN", "")):
         try:
             return Token.parse(text)
         except ValueError as error:
             raise ValueError(f"SHARDKV_TOKEN: {error}") from None
     try:
-        return Token.parse(_RedactedTokenText(read_text(folder / TOKEN_FILE, MAX_TOKEN_FILE_BYTES)))
+        return Token.parse(_Unshown(read_text(folder / TOKEN_FILE, MAX_TOKEN_FILE_BYTES)))
     except OSError:  # the file is optional, and so is the directory
         return None
     except ValueError as error:
@@ -130,5 +131,5 @@ def _resolve_cluster(where: Where, options: Options) -> tuple[tuple[str, ...], O
         options = {**options, "cluster": cluster}  # the directory says which cluster is meant, whatever the option says
     if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
         # With None instead of "", `connect` would look for an authority again, without knowing this directory.
-        options = {**options, "token": _RedactedTokenText(token.text), "ca": token.ca or ""}
+        options = {**options, "token": _Unshown(token.text), "ca": token.ca or ""}
     return addresses, options

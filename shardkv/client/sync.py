@@ -10,7 +10,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 from shardkv.client.api import Client
 from shardkv.client.background import BackgroundCallRunner
-from shardkv.client.connecting import _make_unopened_client
+from shardkv.client.connecting import _unopened
 from shardkv.client.options import Options, Where, _resolve_cluster
 from shardkv.client.presence import PerProcess, Presence, ProcessClient
 from shardkv.client.runtime import Runtime
@@ -29,8 +29,8 @@ def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
     """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
     `with`, it is closed by `close`, when it is dropped, or at the exit. The arguments are those of `connect`."""
     addresses, options = _resolve_cluster(where, options)
-    _make_unopened_client(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
-    return SyncClient(partial(_make_unopened_client, SharedRpcClient, addresses, **options))
+    _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
+    return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))
 
 
 def _run_to_completion(call: Coroutine[Any, Any, T]) -> T:
@@ -63,7 +63,8 @@ def _per_process_method(
     return call
 
 
-def _make_client_for_threads(
+# The pickles of clients name this function, so it must keep its name and its module.
+def _in_threads(
     make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]],
 ) -> ProcessClient[Client]:
     """Create a client for the threads of this process. Nothing is opened yet."""
@@ -167,7 +168,7 @@ class SyncClient:
 
     def __init__(self, make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> None:
         """`make` returns a client and its network. The network must be opened before the first call."""
-        self._presence = Presence(partial(_make_client_for_threads, make))
+        self._presence = Presence(partial(_in_threads, make))
 
     def opened(self) -> Client:
         """Return the `Client` that does the work in this process. After this call, dropping this object does not close

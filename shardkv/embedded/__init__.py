@@ -70,7 +70,8 @@ def _checked_path(folder: str | os.PathLike[str], shared: bool) -> Path:
     return path
 
 
-def _make_unopened_client(folder: Path, shared: bool, deadline_s: float | None) -> tuple[Connection, Client]:
+# The pickles of clients name this function, so it must keep its name and its module.
+def _unopened(folder: Path, shared: bool, deadline_s: float | None) -> tuple[Connection, Client]:
     connection = Connection(folder, shared, deadline_s)
     # No reply is ever lost, so the server need not remember this client.
     client = make_group_client(connection, (str(folder),), SystemRandom(), deadline_s=deadline_s, sessions=False)
@@ -93,7 +94,7 @@ async def open(
     Raises `Unavailable` if the store is damaged, or if another process has it and one of the two lacks `shared=True`.
     Raises `Refused` if there is something else in the folder, or if it cannot be shared on this system.
     """
-    async with open_client(*_make_unopened_client(_checked_path(folder, shared), shared, deadline_s)) as client:
+    async with open_client(*_unopened(_checked_path(folder, shared), shared, deadline_s)) as client:
         yield client
 
 
@@ -111,4 +112,4 @@ def open_sync(
     """
     path = _checked_path(folder, shared)
     check_store_path(path)
-    return SyncClient(partial(_make_unopened_client, path, shared, deadline_s))
+    return SyncClient(partial(_unopened, path, shared, deadline_s))

@@ -5,7 +5,7 @@
     past/             the recent past, only for `shardkv inspect` (`shardkv.peer.past`)
     rescued-TIME/     a copy of log/ and state/, made because they were deleted while the peer ran (`shardkv.peer.rescue`)
     KIND.leftover-N/  what lay in the place of such a copy (`shardkv.peer.leftovers`)
-    cut-entries.N     readable entries that a repair has cut from the log (`shardkv.peer.entries_cut_by_repair`)
+    cut-entries.N     readable entries that a repair has cut from the log (`shardkv.peer.cut_entries`)
     state.damaged/    the last damaged state/, kept for people who want to examine it
 
 **The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted

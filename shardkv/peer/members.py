@@ -74,7 +74,7 @@ def decode_members(fields: Any) -> GroupMembers:
     return GroupMembers(*numbers, unpack_membership(membership), addresses, frozenset(reached))
 
 
-async def ask_peers_for_members(
+async def members_at(
     rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = PEER_REPLY_TIMEOUT_S
 ) -> dict[str, GroupMembers]:
     """Ask a group's peers at these addresses for the members, all at once. Return the answers by address.
@@ -127,7 +127,7 @@ async def _crawl_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict
     to_ask = list(seeds)
     while to_ask:
         asked.update(to_ask)
-        answers |= await ask_peers_for_members(rpc, gid, to_ask, FIND_MEMBERS_TIMEOUT_S)
+        answers |= await members_at(rpc, gid, to_ask, FIND_MEMBERS_TIMEOUT_S)
         named = {address for answer in answers.values() for address in answer.addresses.values()}
         to_ask = sorted(named - asked)
     return answers

@@ -261,7 +261,7 @@ class GroupServer:
 
     def _write(self, call: Call) -> None:
         operation = call.args[0]
-        # The `Gate` checks only the method. Without this, a token that may write could move shards.
+        # The `PermissionFilter` checks only the method. Without this, a token that may write could move shards.
         if call.method == _WRITE and self.machine.moves_shards(operation.command):
             call.reply(error(Code.BAD_REQUEST, "a command that moves shards is sent as MOVE"))
             return

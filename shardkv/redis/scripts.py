@@ -65,8 +65,8 @@ def _add_if_present(key: bytes, amount: bytes) -> Action:
 
 
 def _refuse_extend_lock_in_multi(*words: bytes) -> Action:
-    """Refuse the script that extends a lock inside MULTI. It needs two calls, so outside MULTI `KeyCalls.extend` runs
-    it instead."""
+    """Refuse the script that extends a lock inside MULTI. It needs two calls, so outside MULTI
+    `MultiCallCommandHandlers.extend` runs it instead."""
     raise Unsupported("ERR this script is not possible between MULTI and EXEC")
 
 

@@ -72,6 +72,7 @@ def test_the_client_of_a_cluster_loads_and_connects(pickled_by_release, tmp_path
         program = f"result = shardkv.connect_sync({str(folder)!r}, deadline_s=60); result.add('n')"
         with pickled_by_release(program) as kv:
             assert kv.add("n") == 2
+            assert b"_Unshown" in pickle.dumps(kv)  # so this test also covers the class of a token's text
     finally:
         run_command("down", "--dir", folder)
 

@@ -45,7 +45,7 @@ def is_unexpected_exit(member: Member, expected: bool) -> bool:
 
 
 @dataclass
-class RunningSystemUnderTest:
+class Arena:
     """The running system under test, with the methods by which faults kill, stop, start and query its members.
 
     `dead` names the members that a fault may have killed. `findings` collects the problems that fail the run. `tell` is

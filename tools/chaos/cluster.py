@@ -18,7 +18,7 @@ from shardkv.places import RUN_FOLDER, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
-from shardkv.tools.chaos.arena import NotConverged, RunningSystemUnderTest
+from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import Place, PowerLossDisk, SmallDisk
 from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.cluster.files.settings import Manifest, set_token_env_for_new_clusters
@@ -70,7 +70,7 @@ class ChaosCluster(LocalCluster):
 
 
 class ShardkvSystem(System):
-    """A running cluster of shardkv, for `RunningSystemUnderTest`. Its groups are those of the cluster, with the
+    """A running cluster of shardkv, for `Arena`. Its groups are those of the cluster, with the
     controllers as group 0."""
 
     def __init__(self, cluster: ChaosCluster, rpc: RpcClient) -> None:
@@ -154,13 +154,13 @@ class ShardkvSystem(System):
         return any(row[0] == place and row[3] > 0 for row in rows)
 
 
-def as_shardkv_system(arena: RunningSystemUnderTest) -> ShardkvSystem:
+def as_shardkv_system(arena: Arena) -> ShardkvSystem:
     """Return the system of `arena`, asserting that it is a `ShardkvSystem`."""
     assert isinstance(arena.system, ShardkvSystem), "the fault is for shardkv only"
     return arena.system
 
 
-async def clear_failpoints(arena: RunningSystemUnderTest, name: str, *places: str) -> None:
+async def clear_failpoints(arena: Arena, name: str, *places: str) -> None:
     """Turn off the failpoints `places` of the peer `name`. Kill the peer if it does not confirm, because they could
     otherwise trigger much later."""
     off = [f"{place}=off" for place in places]
@@ -179,7 +179,7 @@ async def open_cluster(
     make: MakeCluster = ChaosCluster,
     make_system: type[ShardkvSystem] = ShardkvSystem,
     disks: tuple[type[Place], ...] | None = None,
-) -> AsyncIterator[RunningSystemUnderTest]:
+) -> AsyncIterator[Arena]:
     """Start a cluster in an empty folder, behind a proxy and with failpoints. The peers get the kinds of places in
     `disks` in turn; the default is a normal directory, a small disk and a power-loss disk, as far as this machine
     supports them. At the end of the block the processes are killed, and all places become normal directories."""
@@ -209,7 +209,7 @@ async def open_cluster(
             await cluster.unmount()
 
 
-def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> RunningSystemUnderTest:
+def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
         if code == STORAGE_ERROR_EXIT_CODE and StorageStalled.WORDS in member.process.last_words():
@@ -218,7 +218,7 @@ def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> RunningSyste
         # An internal error is a bug even in a peer that a fault was allowed to kill.
         return code == INTERNAL_ERROR_EXIT_CODE or not expected
 
-    arena = RunningSystemUnderTest(system, system.cluster.folder, proxy, rng, system.cluster.places, is_finding)
+    arena = Arena(system, system.cluster.folder, proxy, rng, system.cluster.places, is_finding)
     return arena
 
 

@@ -14,8 +14,8 @@ from random import Random
 import trio
 
 from shardkv.places import RUN_FOLDER
+from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
-from shardkv.tools.chaos.arena import RunningSystemUnderTest
 from shardkv.tools.chaos.cluster import STORAGE_ERROR_EXIT_CODE, as_shardkv_system, clear_failpoints
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.places import PowerLossDisk, SmallDisk
@@ -29,7 +29,7 @@ KILL_FAILPOINTS = ("save.begin", "save.commit", "save.done", "flush.begin", "flu
 
 
 @asynccontextmanager
-async def disk_full(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def disk_full(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Fill a small disk. Either little room is left, so that the peer refuses writes, or none, so that a commit may
     fail and end the peer. Then free the room again."""
     name = _choose_peer(rng, arena.placed(SmallDisk))
@@ -45,7 +45,7 @@ async def disk_full(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator
 
 
 @asynccontextmanager
-async def lost_writes(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def lost_writes(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Simulate a power cut: kill some peers, and make their disks lose all unsynced writes, or a random half of
     them."""
     names = arena.placed(PowerLossDisk)
@@ -64,7 +64,7 @@ async def lost_writes(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterat
 
 
 @asynccontextmanager
-async def hung_disk(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def hung_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Let the commits of a leader hang. Another peer must take over soon, and the hanging one must end itself. Both
     times are measured."""
     # Prefer a group that keeps a majority without the hung peer, so that another can take over.
@@ -85,7 +85,7 @@ class _HungPeer:
     """The measurements on a peer that is armed to hang at its next save. In an idle group that save may take a while to
     come, so all times are measured from it."""
 
-    def __init__(self, arena: RunningSystemUnderTest, name: str) -> None:
+    def __init__(self, arena: Arena, name: str) -> None:
         self._arena = arena
         self._name = name
         self._armed = trio.current_time()
@@ -135,7 +135,7 @@ class _HungPeer:
 
 
 @asynccontextmanager
-async def slow_disk(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def slow_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Make each commit of a peer slower."""
     name = _choose_peer(rng, arena.busy())
     slower = rng.choice((0.01, 0.05, 0.2))
@@ -151,7 +151,7 @@ async def slow_disk(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator
 
 
 @asynccontextmanager
-async def kill_at_failpoint(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def kill_at_failpoint(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """End a peer at a random failpoint: by SIGKILL, by its own exit, or by a failed commit."""
     name = _choose_peer(rng, arena.busy())
     step = rng.choice(KILL_FAILPOINTS)
@@ -169,7 +169,7 @@ async def kill_at_failpoint(arena: RunningSystemUnderTest, rng: Random) -> Async
 
 
 @asynccontextmanager
-async def kill_at_syscall(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def kill_at_syscall(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill a peer in its N-th system call of a certain kind."""
     name, call, nth = _choose_peer(rng, arena.busy()), rng.choice(KILL_SYSCALLS), rng.randint(1, 20)
     async with _inject_with_strace(arena, name, call, f"signal=KILL:when={nth}"):
@@ -179,7 +179,7 @@ async def kill_at_syscall(arena: RunningSystemUnderTest, rng: Random) -> AsyncIt
 
 
 @asynccontextmanager
-async def disk_error(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def disk_error(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Make one of a peer's writes or syncs fail with EIO or ENOSPC. The peer must exit rather than retry."""
     name, call = _choose_peer(rng, arena.busy()), rng.choice(("fdatasync", "pwrite64"))
     error, nth = rng.choice(("EIO", "ENOSPC")), rng.randint(1, 10)
@@ -195,7 +195,7 @@ async def disk_error(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterato
 
 
 @asynccontextmanager
-async def _inject_with_strace(arena: RunningSystemUnderTest, name: str, call: str, how: str) -> AsyncIterator[Path]:
+async def _inject_with_strace(arena: Arena, name: str, call: str, how: str) -> AsyncIterator[Path]:
     """Attach strace to the peer `name` for the block, and inject `how` (in strace's syntax) into its system call
     `call`. Yield the file in which strace logs those calls."""
     pid = arena.process(name).pid()

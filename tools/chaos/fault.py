@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from enum import Enum
 from random import Random
 
+from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
-from shardkv.tools.chaos.arena import RunningSystemUnderTest
 from shardkv.tools.chaos.places import Place
 
 
@@ -33,7 +33,7 @@ class FaultKind(Enum):
 
 PAIRABLE_FAULT_KINDS = (FaultKind.KILL, FaultKind.PARTITION, FaultKind.DISK)
 
-InjectFault = Callable[[RunningSystemUnderTest, Random], AbstractAsyncContextManager[str]]
+InjectFault = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
 """A function that returns a fault's context manager. Entering that injects the fault, and yields a text that says which
 members it hit and how."""
 

@@ -10,7 +10,7 @@ from random import Random
 
 import shardkv
 from shardkv.errors import KvError
-from shardkv.tools.chaos.arena import CLIENT_HOST, RECOVERY_LIMIT_S, FaultSkipped, RunningSystemUnderTest
+from shardkv.tools.chaos.arena import CLIENT_HOST, RECOVERY_LIMIT_S, Arena, FaultSkipped
 from shardkv.tools.chaos.cluster import as_shardkv_system
 from shardkv.tools.proxy import Conditions
 
@@ -18,9 +18,7 @@ BLACKHOLE_PROBE_KEY = b"{silence}key"
 
 
 @asynccontextmanager
-async def _degrade_all_links(
-    arena: RunningSystemUnderTest, conditions: Conditions, text: str = ""
-) -> AsyncIterator[str]:
+async def _degrade_all_links(arena: Arena, conditions: Conditions, text: str = "") -> AsyncIterator[str]:
     shortest, longest = conditions.delay_s
     arena.proxy.mend(conditions)
     try:
@@ -29,26 +27,26 @@ async def _degrade_all_links(
         arena.proxy.mend()
 
 
-def slow_links(arena: RunningSystemUnderTest, rng: Random) -> AbstractAsyncContextManager[str]:
+def slow_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
     """Delay all messages."""
     shortest = rng.uniform(0.0, 0.05)
     return _degrade_all_links(arena, Conditions(delay_s=(shortest, shortest + rng.uniform(0.0, 0.15))))
 
 
-def lossy_links(arena: RunningSystemUnderTest, rng: Random) -> AbstractAsyncContextManager[str]:
+def lossy_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
     """Drop some messages on all links, and reorder others."""
     loss = rng.uniform(0.05, 0.3)
     return _degrade_all_links(arena, Conditions(loss=loss, delay_s=(0.0, rng.uniform(0.0, 0.03)), reordered=True))
 
 
-def throttled_links(arena: RunningSystemUnderTest, rng: Random) -> AbstractAsyncContextManager[str]:
+def throttled_links(arena: Arena, rng: Random) -> AbstractAsyncContextManager[str]:
     """Give all links little bandwidth."""
     mbit = rng.choice((2, 5, 10))
     return _degrade_all_links(arena, Conditions(bytes_per_s=mbit * 125_000), f"{mbit} Mbit/s")
 
 
 @asynccontextmanager
-async def blackholed_links(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def blackholed_links(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Make open connections silently drop all data: all of them, or those to or from one leader.
 
     A client that has such a connection must still be able to read, which needs new connections between the peers too.

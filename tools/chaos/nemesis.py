@@ -18,7 +18,7 @@ from random import Random
 import trio
 
 from shardkv.errors import flatten_exception_group
-from shardkv.tools.chaos.arena import NotConverged, RunningSystemUnderTest
+from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.fault import PAIRABLE_FAULT_KINDS, ChaosFault, FaultKind
 from shardkv.tools.chaos.faults import FaultSkipped
 
@@ -86,7 +86,7 @@ class ChaosNemesis:
 
     def __init__(
         self,
-        arena: RunningSystemUnderTest,
+        arena: Arena,
         faults: Sequence[ChaosFault],
         seed: int,
         now: Callable[[], float],

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random
 
-from shardkv.tools.chaos.arena import CLIENT_HOST, RunningSystemUnderTest
+from shardkv.tools.chaos.arena import CLIENT_HOST, Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind, InjectFault
 from shardkv.tools.chaos.link_faults import blackholed_links, lossy_links, slow_links, throttled_links
@@ -15,7 +15,7 @@ from shardkv.tools.proxy import CUT
 
 
 @asynccontextmanager
-async def _cut_links(arena: RunningSystemUnderTest, links: set[Link]) -> AsyncIterator[str]:
+async def _cut_links(arena: Arena, links: set[Link]) -> AsyncIterator[str]:
     """Cut these links. Afterwards all links are open."""
     if not links:
         raise FaultSkipped("there is nothing to cut: the group has one peer")
@@ -31,7 +31,7 @@ def _partition_fault(cut: Cut) -> InjectFault:
     otherwise on a random peer."""
 
     @asynccontextmanager
-    async def strike(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+    async def strike(arena: Arena, rng: Random) -> AsyncIterator[str]:
         # Prefer a group with several members, because a single one has no links to peers to cut.
         gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 1] or arena.gids)
         names = arena.names(gid)
@@ -43,7 +43,7 @@ def _partition_fault(cut: Cut) -> InjectFault:
 
 
 @asynccontextmanager
-async def partition_controllers(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def partition_controllers(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Cut the controllers off from a shard group, or from everybody."""
     gid = rng.choice([*(gid for gid in arena.gids if gid), None])
     others = arena.proxy.hosts if gid is None else arena.names(gid)

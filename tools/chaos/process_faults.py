@@ -20,8 +20,8 @@ from shardkv.errors import KvError, flatten_exception_group
 from shardkv.peer.status import ROLLED_BACK_NOTE, PeerStatus
 from shardkv.places import RUN_FOLDER
 from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
+from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
-from shardkv.tools.chaos.arena import RunningSystemUnderTest
 from shardkv.tools.chaos.clocked_peer import OFFSET_REREAD_INTERVAL_S
 from shardkv.tools.chaos.cluster import as_shardkv_system, is_peer_zero, set_clock
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
@@ -48,7 +48,7 @@ LONG_TTL_S, SHORT_TTL_S, EXPIRY_OUTAGE_S = 1800.0, 1.0, 2.5
 
 
 @asynccontextmanager
-async def kill_one(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def kill_one(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill a random peer."""
     name = rng.choice(arena.names())
     await arena.kill([name])
@@ -56,7 +56,7 @@ async def kill_one(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[
 
 
 @asynccontextmanager
-async def kill_minority(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def kill_minority(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill the largest minority of each group. All groups must continue."""
     names = [name for gid in arena.gids for name in rng.sample(arena.names(gid), (len(arena.names(gid)) - 1) // 2)]
     if not names:
@@ -66,7 +66,7 @@ async def kill_minority(arena: RunningSystemUnderTest, rng: Random) -> AsyncIter
 
 
 @asynccontextmanager
-async def kill_leader(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def kill_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill the leader of a group, and measure how long it takes until there is another one."""
     gid = rng.choice(arena.gids)
     name = await arena.some_leader(gid)
@@ -82,7 +82,7 @@ async def kill_leader(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterat
 
 
 @asynccontextmanager
-async def kill_all(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def kill_all(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill all peers of a group, or of all groups."""
     if rng.random() < 0.3:
         await arena.kill(arena.names())
@@ -94,7 +94,7 @@ async def kill_all(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[
 
 
 @asynccontextmanager
-async def lag_past_compaction(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def lag_past_compaction(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill a follower, and wait until the others have compacted entries that it needs."""
     gid = rng.choice([gid for gid in arena.gids if gid])
     leader = await arena.some_leader(gid)
@@ -119,7 +119,7 @@ async def lag_past_compaction(arena: RunningSystemUnderTest, rng: Random) -> Asy
 
 
 @asynccontextmanager
-async def roll_back_follower(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Roll a follower back to an earlier copy of its databases, while all other peers stay up. Unless the leader
     changes, the follower must detect the rollback and catch up again."""
     gid = rng.choice([gid for gid in arena.gids if gid] or arena.gids)
@@ -158,7 +158,7 @@ async def roll_back_follower(arena: RunningSystemUnderTest, rng: Random) -> Asyn
     yield name
 
 
-async def _wait_for_status(arena: RunningSystemUnderTest, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
+async def _wait_for_status(arena: Arena, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
     """Poll the status of the peer `name` until `holds(status)` is true, and return that status. Raises `FaultSkipped`
     after `ROLLBACK_CATCH_UP_LIMIT_S`."""
     with trio.move_on_after(ROLLBACK_CATCH_UP_LIMIT_S):
@@ -177,7 +177,7 @@ def _copy_synced(sources: list[Path], targets: list[Path]) -> None:
 
 
 @asynccontextmanager
-async def _paused(arena: RunningSystemUnderTest, names: list[str]) -> AsyncIterator[str]:
+async def _paused(arena: Arena, names: list[str]) -> AsyncIterator[str]:
     for name in names:
         arena.signal(name, signal.SIGSTOP)
     try:
@@ -188,14 +188,14 @@ async def _paused(arena: RunningSystemUnderTest, names: list[str]) -> AsyncItera
 
 
 @asynccontextmanager
-async def pause_leader(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def pause_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause a leader with SIGSTOP. Afterwards it must notice that it no longer leads."""
     async with _paused(arena, [await arena.some_leader(rng.choice(arena.gids))]) as text:
         yield text
 
 
 @asynccontextmanager
-async def pause_some(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def pause_some(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause some or all peers of a group with SIGSTOP."""
     names = arena.names(rng.choice(arena.gids))
     async with _paused(arena, sorted(rng.sample(names, rng.randint(1, len(names))))) as text:
@@ -203,7 +203,7 @@ async def pause_some(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterato
 
 
 @asynccontextmanager
-async def clock_step(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Change the wall clocks of some peers, at most one of each group, and change them back."""
     names = [name for name in arena.names() if is_peer_zero(name)]
     names = sorted(rng.sample(names, rng.randint(1, len(names))))
@@ -219,7 +219,7 @@ async def clock_step(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterato
 
 
 @asynccontextmanager
-async def _check_expiry_across_outage(arena: RunningSystemUnderTest) -> AsyncIterator[None]:
+async def _check_expiry_across_outage(arena: Arena) -> AsyncIterator[None]:
     """Write a long-lived and a short-lived key before the block, which must take the shard groups away, and must last
     at least `EXPIRY_OUTAGE_S`. Afterwards, record a finding if the first has lost too much of its TTL, or the second
     can still be read."""
@@ -251,12 +251,12 @@ async def _check_expiry_across_outage(arena: RunningSystemUnderTest) -> AsyncIte
         arena.findings.append(f"a key for {SHORT_TTL_S:g} s was read after more than {EXPIRY_OUTAGE_S:g} s")
 
 
-def _shard_peers(arena: RunningSystemUnderTest) -> list[str]:
+def _shard_peers(arena: Arena) -> list[str]:
     return [member.name for member in arena.members() if member.group]
 
 
 @asynccontextmanager
-async def clock_step_and_restart(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Step the wall clocks of all shard groups, and then kill and restart their peers. They must not mistake the step
     for downtime when they expire keys."""
     names, step = _shard_peers(arena), rng.choice((-3_600, 3_600, 86_400))
@@ -276,7 +276,7 @@ async def clock_step_and_restart(arena: RunningSystemUnderTest, rng: Random) -> 
 
 
 @asynccontextmanager
-async def simulate_machine_suspend(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def simulate_machine_suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause all shard groups at once, and check that keys still expire on time. Their clocks keep running, as the clock
     that a peer uses does during a system suspend."""
     async with _check_expiry_across_outage(arena), _paused(arena, _shard_peers(arena)):
@@ -285,7 +285,7 @@ async def simulate_machine_suspend(arena: RunningSystemUnderTest, rng: Random) -
 
 
 @asynccontextmanager
-async def controllers_down(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of
     the client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
     controllers, key, given = unproxied_controller_client(arena), b"{outage}key", await arena.some_leader(0)
@@ -334,7 +334,7 @@ async def _probe_calls_for_failure(kv: shardkv.Client, key: bytes) -> str:
 
 
 @asynccontextmanager
-async def overflow_sessions(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def overflow_sessions(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Write to a shard from more clients than it keeps sessions for. Then pause its peers, so that a new client sends
     its first request twice. That client's write must not end in `Maybe`."""
     key = b"{aged}key"
@@ -357,7 +357,7 @@ async def overflow_sessions(arena: RunningSystemUnderTest, rng: Random) -> Async
 
 
 @asynccontextmanager
-async def rolling_restart(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Stop the peers of a group and start them again, one after another. Each leader hands over before it stops."""
     gid = rng.choice(arena.gids)
     names = arena.names(gid)

@@ -11,8 +11,8 @@ import trio
 
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
-from shardkv.tools.chaos.arena import NotConverged, RunningSystemUnderTest
 from shardkv.tools.chaos.cluster import as_shardkv_system, clear_failpoints
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.cluster.remote.peer_calls import controller_client
@@ -30,12 +30,12 @@ CTRL_KILLS_METRIC = "kills of a controller peer"
 CTRL_KILLS_IN_CHANGE_METRIC = "kills of a controller peer in the middle of a change"
 
 
-def unproxied_controller_client(arena: RunningSystemUnderTest) -> ControllerClient:
+def unproxied_controller_client(arena: Arena) -> ControllerClient:
     """A client of the controllers that does not go through the proxy."""
     return controller_client(as_shardkv_system(arena).rpc, list(as_shardkv_system(arena).cluster.addresses(0).values()))
 
 
-async def random_move(arena: RunningSystemUnderTest, rng: Random) -> str:
+async def random_move(arena: Arena, rng: Random) -> str:
     """Move a shard to another group, and wait until that is done. Raises `FaultSkipped` if there is only one group, and
     `NotConverged` if it takes too long."""
     client = unproxied_controller_client(arena)
@@ -55,13 +55,13 @@ async def random_move(arena: RunningSystemUnderTest, rng: Random) -> str:
 
 
 @asynccontextmanager
-async def move(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def move(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Move a few shards, one after another."""
     yield "; ".join([await random_move(arena, rng) for _ in range(rng.randint(1, 3))])
 
 
 @asynccontextmanager
-async def leave_join(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def leave_join(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Let a group leave, so that all its shards move, and join again."""
     client = unproxied_controller_client(arena)
     groups = as_shardkv_system(arena).cluster.manifest.groups
@@ -84,7 +84,7 @@ async def leave_join(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterato
 
 
 @asynccontextmanager
-async def kill_controllers_during_move(arena: RunningSystemUnderTest, rng: Random) -> AsyncIterator[str]:
+async def kill_controllers_during_move(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill controllers while shards move. Each must have everything on its disk that it needs to continue.
 
     Slow links between controllers and groups make the change last longer. The fault kills the leader, any controller,
@@ -109,7 +109,7 @@ async def kill_controllers_during_move(arena: RunningSystemUnderTest, rng: Rando
     yield text
 
 
-async def _kill_controllers(arena: RunningSystemUnderTest, rng: Random, names: list[str]) -> list[str]:
+async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list[str]:
     leader = await arena.some_leader(0)
     way = rng.randrange(6)
     if way == 0:
@@ -132,7 +132,7 @@ async def _kill_controllers(arena: RunningSystemUnderTest, rng: Random, names: l
     return list(victims)
 
 
-async def _wait_for_change(arena: RunningSystemUnderTest, leader: str) -> bool:
+async def _wait_for_change(arena: Arena, leader: str) -> bool:
     """Wait up to 5 s until a configuration change is running, and return whether one is."""
     client = unproxied_controller_client(arena)
     with trio.move_on_after(5.0):
@@ -142,7 +142,7 @@ async def _wait_for_change(arena: RunningSystemUnderTest, leader: str) -> bool:
     return False
 
 
-async def _inspect_disks(arena: RunningSystemUnderTest, names: list[str]) -> dict[str, dict[str, Any]]:
+async def _inspect_disks(arena: Arena, names: list[str]) -> dict[str, dict[str, Any]]:
     """Return the output of `inspect info` for the directory of each peer in `names`, by name. An unreadable directory
     is recorded as a finding."""
     found: dict[str, dict[str, Any]] = {}
@@ -166,7 +166,7 @@ def _has_pending_change(info: dict[str, Any]) -> bool:
     return config is not None and config["next"] is not None and config["next"] > config["num"]
 
 
-def _compare_recovery_with_disk(arena: RunningSystemUnderTest, name: str, info: dict[str, Any]) -> None:
+def _compare_recovery_with_disk(arena: Arena, name: str, info: dict[str, Any]) -> None:
     """Compare what a peer reported after its start with what was in its directory."""
     arena.measured(CTRL_KILLS_METRIC, 1)
     if _has_pending_change(info):

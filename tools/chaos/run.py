@@ -17,7 +17,7 @@ from random import Random
 import trio
 
 from shardkv.errors import flatten_exception_group
-from shardkv.tools.chaos.arena import CLIENT_HOST, NotConverged, RunningSystemUnderTest
+from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
 from shardkv.tools.chaos.faults import FaultSkipped, parse_fault_names
@@ -54,7 +54,7 @@ MEAN_MOVE_INTERVAL_S = 2.0
 @dataclass
 class _ChaosRun:
     plan: ChaosPlan
-    arena: RunningSystemUnderTest
+    arena: Arena
     outcome: ChaosOutcome
     workload: Workload
     meter: Meter
@@ -178,7 +178,7 @@ async def run_chaos(
     folder: Path,
     workload: Workload | None = None,
     tell: Callable[[str], None] = lambda line: None,
-    watch: Callable[[Meter, RunningSystemUnderTest], None] = lambda meter, arena: None,
+    watch: Callable[[Meter, Arena], None] = lambda meter, arena: None,
 ) -> ChaosOutcome:
     """Start real processes, inject faults while the clients of `workload` use them, and judge the result.
 
@@ -222,9 +222,7 @@ async def run_chaos(
     return outcome
 
 
-def _open_system(
-    plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]
-) -> AbstractAsyncContextManager[RunningSystemUnderTest]:
+def _open_system(plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]) -> AbstractAsyncContextManager[Arena]:
     """Return a context manager that starts the system under test in `home`: the user's servers, the user's state
     machine, or shardkv itself."""
     rng = Random(f"{plan.seed} places")

@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from shardkv.errors import Maybe, NoKey, Unavailable
-from shardkv.tools.chaos.arena import CLIENT_HOST, NotConverged, RunningSystemUnderTest
+from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import Member, ServerProcess, System, call
 from shardkv.tools.cluster.processes import ProcessError, connection_owner, free_ports, session_pids
@@ -38,7 +38,7 @@ READINESS_PROBE_KEY = "shardkv-chaos"
 @asynccontextmanager
 async def open_servers(
     folder: Path, system: System, rng: Random, disks: Sequence[type[Place]] = (Place,)
-) -> AsyncIterator[RunningSystemUnderTest]:
+) -> AsyncIterator[Arena]:
     """Start all members, with their data in `folder`. They get the kinds of places in `disks` in turn. Raises
     `ProcessError` if they cannot be used. At the end of the block they are killed, and all places become normal
     directories."""
@@ -46,7 +46,7 @@ async def open_servers(
         await proxy.join(CLIENT_HOST)
         system.members = await _create_members(folder, system, proxy)
         places = {member.name: disks[at % len(disks)](member.folder) for at, member in enumerate(system.members)}
-        arena = RunningSystemUnderTest(system, folder, proxy, rng, places)
+        arena = Arena(system, folder, proxy, rng, places)
         try:
             for member in system.members:
                 member.folder.mkdir(parents=True)
@@ -90,7 +90,7 @@ def _identify_caller(members: Sequence[Member], connection: trio.socket.SocketTy
     return CLIENT_HOST if owner is None else running.get(owner, CLIENT_HOST)
 
 
-async def _wait_usable(arena: RunningSystemUnderTest) -> None:
+async def _wait_usable(arena: Arena) -> None:
     """Wait until the members are ready and a client can write and read a key. Raises `ProcessError` after
     `FIRST_READY_LIMIT_S`, and a bug in the user's code at once.
 

@@ -16,7 +16,7 @@ from shardkv.user_files import open_private, write_private
 if TYPE_CHECKING:
     import trio
 
-    from shardkv.tools.chaos.arena import RunningSystemUnderTest
+    from shardkv.tools.chaos.arena import Arena
     from shardkv.tools.chaos.load import Meter
     from shardkv.tools.chaos.outcome import ChaosOutcome, ChaosPlan
 
@@ -198,12 +198,12 @@ class _StatusLine:
         if self._shown:
             click.echo(f"\r\x1b[K  {text}", err=True)
 
-    def watch(self, meter: Meter, arena: RunningSystemUnderTest) -> None:
+    def watch(self, meter: Meter, arena: Arena) -> None:
         """Start redrawing the status line from `meter` and `arena`. This is called when the run has begun."""
         if self._shown:
             self._nursery.start_soon(self._refresh_forever, meter, arena)
 
-    async def _refresh_forever(self, meter: Meter, arena: RunningSystemUnderTest) -> None:
+    async def _refresh_forever(self, meter: Meter, arena: Arena) -> None:
         import trio
 
         while True:

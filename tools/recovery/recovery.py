@@ -1,6 +1,6 @@
 """One recovery, from the operator's side: choose the last copy of each shard, retire the lost groups, and copy.
 
-**The rule**: `plan` changes nothing. `request_change_and_wait` keeps no state of its own: after an interruption, a new
+**The rule**: `plan` changes nothing. `carry_out` keeps no state of its own: after an interruption, a new
 plan resumes with the shards that are not served yet. It resumes only the same request, which it recognizes by the
 stored record or, if there is none, by the sources that the history names.
 """

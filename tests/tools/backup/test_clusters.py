@@ -170,7 +170,10 @@ async def test_a_restore_that_is_killed_goes_on_and_never_touches_a_cluster_in_u
     file = await folder_backup(tmp_path)
     async with ended(tmp_path / "new") as new:
         words = ["restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 1, "--replicas", 1]
-        for step in (("backup.first_state", "FirstState.verify"), ("cluster.procedures.backups", "publish_config")):
+        for step in (
+            ("backup.first_state", "RestoredGroupState.verify"),
+            ("cluster.procedures.backups", "publish_config"),
+        ):
             killed = await trio.run_process([sys.executable, "-c", killed_before(*step), *map(str, words)], check=False)
             assert killed.returncode == -9
             assert "restore was interrupted" in await do("up", "--detach", "--dir", new.folder, code=3)

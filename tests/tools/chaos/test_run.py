@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
 from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.chaos.arena import RunningSystemUnderTest
+from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.cluster import as_shardkv_system, saw_log_fork
 from shardkv.tools.chaos.disk_faults import TRIGGER_WAIT_S
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
@@ -75,7 +75,7 @@ def test_a_client_and_its_group_go_on_when_their_connections_swallow_all_bytes(t
 @pytest.mark.process
 @pytest.mark.system
 def test_a_peer_that_dies_without_a_fault_is_a_violation_and_all_directories_are_kept(tmp_path: Path) -> None:
-    def watch(meter: Meter, arena: RunningSystemUnderTest) -> None:
+    def watch(meter: Meter, arena: Arena) -> None:
         as_shardkv_system(arena).cluster.process("server-1-0").signal(signal.SIGKILL)
 
     outcome = played(tmp_path, watch=watch, faults="pause-leader")
@@ -120,7 +120,7 @@ def test_a_store_that_does_not_sync_is_found_by_a_disk_that_forgets(tmp_path: Pa
     if why := PowerLossDisk.missing():
         pytest.skip(f"a disk that forgets {why}")
 
-    def watch(meter: Meter, arena: RunningSystemUnderTest) -> None:
+    def watch(meter: Meter, arena: Arena) -> None:
         for name in arena.names(1):  # from its next start on
             as_shardkv_system(arena).cluster.process(name).program = ("-c", NEVER_SYNCS)
 
@@ -152,7 +152,7 @@ def test_a_peer_that_goes_on_after_a_failed_sync_is_a_violation(tmp_path: Path) 
     if shutil.which("strace") is None:
         pytest.skip("strace is not here")
 
-    def watch(meter: Meter, arena: RunningSystemUnderTest) -> None:
+    def watch(meter: Meter, arena: Arena) -> None:
         for name in arena.names(1):
             as_shardkv_system(arena).cluster.process(name).program = ("-c", SWALLOWS)
 
@@ -174,7 +174,7 @@ sys.exit(main(sys.argv[1:]))
 def test_a_disk_that_had_to_be_repaired_is_a_violation(tmp_path: Path) -> None:
     """The peer makes its state anew from its log, and no client notices."""
 
-    def watch(meter: Meter, arena: RunningSystemUnderTest) -> None:
+    def watch(meter: Meter, arena: Arena) -> None:
         as_shardkv_system(arena).cluster.process("server-1-0").program = ("-c", LOSES_ITS_STATE)
 
     outcome = played(tmp_path, watch=watch, faults="kill-all", cycles=2)
@@ -200,7 +200,7 @@ sys.exit(main(sys.argv[1:]))
 def test_a_request_that_a_bug_has_failed_is_a_violation(tmp_path: Path) -> None:
     """The peer goes on, and `Maybe` fits any history."""
 
-    def watch(meter: Meter, arena: RunningSystemUnderTest) -> None:
+    def watch(meter: Meter, arena: Arena) -> None:
         as_shardkv_system(arena).cluster.process("server-1-0").program = ("-c", FAILS_ITS_FIRST_WRITE)
 
     outcome = played(tmp_path, watch=watch, faults="kill-all", cycles=2)
@@ -237,7 +237,7 @@ def test_what_a_workload_raises_is_a_violation(tmp_path: Path) -> None:
 @pytest.mark.process
 @pytest.mark.system
 def test_a_peer_that_cannot_come_back_is_told_as_no_convergence(tmp_path: Path) -> None:
-    def watch(meter: Meter, arena: RunningSystemUnderTest) -> None:
+    def watch(meter: Meter, arena: Arena) -> None:
         (tmp_path / "cluster" / "server-1-0" / "log").rename(tmp_path / "lost")
 
     outcome = played(tmp_path, watch=watch, faults="kill-all", minutes=1.0)

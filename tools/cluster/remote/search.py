@@ -15,7 +15,7 @@ import trio
 from shardkv.client.router import Routing
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
-from shardkv.peer.members import GroupMembers, ask_peers_for_members
+from shardkv.peer.members import GroupMembers, members_at
 from shardkv.peer.status import DisklessPeerStatus, PeerStatus
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.remote.health import judge_group, reported_members
@@ -161,7 +161,7 @@ class PeerSearch:
         Return whether any peer had to be asked."""
 
         async def ask(at: tuple[int, str]) -> None:
-            self._committed[at] = (await ask_peers_for_members(self._rpc, at[0], [at[1]], STATUS_TIMEOUT_S)).get(at[1])
+            self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], STATUS_TIMEOUT_S)).get(at[1])
 
         new = [at for at in map(self._most_committed_peer, gids) if at[1] and at not in self._committed]
         async with trio.open_nursery() as nursery:

@@ -1,5 +1,5 @@
 """The query behind `inspect log FILE`: it lists the entries that a repair cut from a log and saved in a file
-`cut-entries.N` (see `shardkv.peer.entries_cut_by_repair`)."""
+`cut-entries.N` (see `shardkv.peer.cut_entries`)."""
 
 from __future__ import annotations
 

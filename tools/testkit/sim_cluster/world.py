@@ -62,7 +62,7 @@ class SimWorld:
         self._disk_conditions = disk
         self._disks: dict[tuple[str, str], MemoryDisk] = {}
         self._cut_entries: dict[str, list[Sequence[Entry]]] = {}
-        """For each host, the entries that each repair has cut from its log (`shardkv.peer.entries_cut_by_repair`)."""
+        """For each host, the entries that each repair has cut from its log (`shardkv.peer.cut_entries`)."""
         self._pasts: dict[str, MemoryFiles] = {}
         self._past_bytes = DEFAULT_UNDO_LOG_BYTES
         self._clocks: dict[str, Callable[[], float]] = {}

@@ -117,7 +117,7 @@ BUGS = [  # the story, the arguments of `LoggingGroup.write`, a function, a part
     (expires_on_time, AFTER_A_SNAPSHOT, key_operations._history, "subject.track_expiry(step)", "pass"),
     (expires_while_the_clock_is_behind, COMPLETE, _KeyTracker.track_expiry, "due_ms > player.time_ms", "True"),
     (comes_back_with_a_later_time, COMPLETE, _KeyTracker.track_expiry, "player.record(self.shard).ahead_ms", "0"),
-    (comes_back_with_a_later_time, COMPLETE, _KeyTracker.may_concern, "not _is_from_clients(entry)", "False"),
+    (comes_back_with_a_later_time, COMPLETE, _KeyTracker.may_concern, "not _has_only_client_commands(entry)", "False"),
     (
         waits_for_the_removals_of_other_shards,
         COMPLETE,

@@ -311,7 +311,9 @@ def test_a_killed_restore_is_finished(site: AdviceCluster) -> None:
     site.run_cli("backup", "backup")
     site.run_cli("down")
     site.folder.rename("before")
-    site.run_cli_until_killed("restore", "backup", program=killed_before("backup.first_state", "FirstState.verify"))
+    site.run_cli_until_killed(
+        "restore", "backup", program=killed_before("backup.first_state", "RestoredGroupState.verify")
+    )
     site.verdict("unfinished")
     site.run_cli_until_killed(
         "restore", "backup", program=killed_before("cluster.procedures.backups", "publish_config")
