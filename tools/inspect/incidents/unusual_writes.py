@@ -87,6 +87,7 @@ class _Burst:
         self.first_keys: Counter[str] = Counter()
         self.created: Counter[tuple[int, bytes]] = Counter()
         """The number of keys that any client created in this burst's key range, by (time, top prefix)."""
+        self._stored_before: set[str] = set()
         self.removed: Counter[bytes | None] = Counter()
         """The number of keys that this burst removed, by top prefix. None stands for requests that span several
         prefixes."""
@@ -137,10 +138,21 @@ class _Burst:
             prefix = _top_prefix(write.lowest)
             self.removed[prefix if prefix == _top_prefix(write.highest) else None] += write.removed
         elif write.created and self.kind == "delete":
-            stored = (key for key, _, remains in write.changes[-1] if remains and key.startswith(self.range.hex()))
-            for prefix, count in Counter(map(_top_prefix, stored)).items():
-                # The replay does not tell which of the stored keys are new, only how many.
-                self.created[write.time_ms, prefix] += min(count, write.created)
+            self._count_created_keys(write)
+
+    def _count_created_keys(self, write: LoggedWrite) -> None:
+        """Credit each prefix with the keys that `write` has created under it.
+
+        The replay tells how many of the stored keys are new, but not which. Too much credit would hide a mass delete,
+        so the keys under other prefixes are assumed to be the new ones, unless they were stored before, as a counter
+        is.
+        """
+        stored = [key for key, _, remains in write.changes[-1] if remains]
+        maybe_new = Counter(_top_prefix(key) for key in stored if key not in self._stored_before)
+        self._stored_before.update(stored)
+        for prefix, count in Counter(_top_prefix(key) for key in stored if key.startswith(self.range.hex())).items():
+            elsewhere = maybe_new.total() - maybe_new[prefix]
+            self.created[write.time_ms, prefix] += max(0, min(count, write.created - elsewhere))
 
     def is_queue(self) -> bool:
         """Return whether these deletes look like a queue being consumed: the replay has shown that, prefix by prefix,

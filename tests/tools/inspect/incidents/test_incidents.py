@@ -119,6 +119,17 @@ def queue_of_jobs_with(*prefixes):
     return writes + [(LATER + 200 + 40 * n, p.Delete(key)) for n in range(200) for key in keys(n)]
 
 
+def creations_that_also_update(prefix, updated):
+    """Each transaction creates a key under `prefix`, and appends to the key `updated(n)`."""
+    return every(
+        40, 310, lambda n: p.Transact((), (p.SetStep(prefix + b"%d" % n, b"x"), p.AppendStep(updated(n), b"x")))
+    )
+
+
+def paced_deletes(form):
+    return every(40, 300, lambda n: p.Delete(form % n), LATER + 200)
+
+
 WRITES = {
     "100 deletes": ([(LATER, delete(range(100)))], "deleted 100"),
     "99 deletes": ([(LATER, delete(range(99)))], None),
@@ -154,6 +165,18 @@ WRITES = {
     "a slow queue": (queue(300), None),
     "a queue with two keys for each job": (queue_of_jobs_with(b"body/", b"jobs/"), None),
     "a queue with three keys for each job": (queue_of_jobs_with(b"body/", b"jobs/", b"meta/"), None),
+    "a queue with a counter": (
+        creations_that_also_update(b"job/", lambda n: b"count/jobs") + paced_deletes(b"job/%d"),
+        None,
+    ),
+    "a wipe beside an audit log and a counter": (
+        creations_that_also_update(b"audit/", lambda n: b"user/count") + paced_deletes(b"user/%04d"),
+        "deleted 300",
+    ),
+    "a wipe beside an audit log and updates": (
+        creations_that_also_update(b"audit/", lambda n: b"user/%04d" % (599 - n % 300)) + paced_deletes(b"user/%04d"),
+        "deleted 300",
+    ),
     "a queue's worker deletes much else": ([*queue(300), (LATER + 20_000, delete(range(200)))], "deleted 203"),
 }
 
