@@ -22,9 +22,9 @@ from shardkv.ctrler.methods import (
     METHODS,
     ControllerMethod,
     checked_gid,
-    checked_peers,
+    checked_peer_addresses_by_gid,
     checked_recovery_request,
-    checked_request,
+    checked_request_id,
     checked_text,
 )
 from shardkv.ctrler.request_types import (
@@ -33,7 +33,7 @@ from shardkv.ctrler.request_types import (
     RecoveryRequest,
 )
 from shardkv.errors import Maybe, NoKey, Refused
-from shardkv.peer.tokens import Grant, grants_of
+from shardkv.peer.tokens import Grant, decode_grants_reply
 from shardkv.raftlog.codec import CodecError, checked_array, short_repr
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
@@ -163,7 +163,7 @@ def _decode_history(reply: Reply) -> list[PastConfig]:
             config = ShardConfig.from_json(text)
         except (ValueError, TypeError) as error:
             raise CodecError(f"not a configuration: {error}") from error
-        history.append(PastConfig(config, checked_request(request), begun_ms, in_force_ms))
+        history.append(PastConfig(config, checked_request_id(request), begun_ms, in_force_ms))
     return history
 
 
@@ -379,7 +379,7 @@ class ControllerClient:
     async def tokens(self, *, deadline_s: float | None = DEADLINE_S) -> tuple[Grant, ...]:
         """List the access tokens that the cluster accepts, each with its name, role and hash, but not the token
         itself."""
-        return grants_of(await self._call(ControllerMethod.TOKENS, [], 1, deadline_s))
+        return decode_grants_reply(await self._call(ControllerMethod.TOKENS, [], 1, deadline_s))
 
     async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = DEADLINE_S) -> None:
         """Make the cluster accept an access token. Only its hash is sent. Raises `Refused` if another token has the
@@ -441,7 +441,7 @@ async def rebuild(
     The controllers ask `groups` and any others that they learn of, but do not wait for those in `lost`. Raises
     `Refused`, `Maybe` or `Unavailable`, and may be called again after each.
     """
-    args = [client.request_id(), _encode_peers(groups), sorted(lost)]
+    args = [client.request_id(), _encode_peer_addresses_by_gid(groups), sorted(lost)]
     return version_number_of(
         await client._call(ControllerMethod.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
     )
@@ -469,7 +469,7 @@ async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE
         raise Refused(reason_of(reply))
     pending, source, peers, without_identity = reply.fields
     gids = tuple(map(checked_gid, checked_array(without_identity)))
-    return Overview(checked_text(pending), checked_text(source), checked_peers(peers), gids)
+    return Overview(checked_text(pending), checked_text(source), checked_peer_addresses_by_gid(peers), gids)
 
 
 async def retire(
@@ -498,7 +498,7 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
     targets meanwhile. It may be repeated with the same `request`.
     """
     held = [list(item) for item in sorted(order.held.items())]
-    args = [request, list(order.lost), _encode_peers(order.new_groups), order.highest, held, order.text]
+    args = [request, list(order.lost), _encode_peer_addresses_by_gid(order.new_groups), order.highest, held, order.text]
     return version_number_of(
         await client._call(ControllerMethod.RECOVER, args, 1, None, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
     )
@@ -530,7 +530,7 @@ async def cluster_id(client: ControllerClient) -> bytes:
     raise CodecError("a controller does not name its cluster")
 
 
-def _encode_peers(groups: Addresses) -> list[list[Any]]:
+def _encode_peer_addresses_by_gid(groups: Addresses) -> list[list[Any]]:
     return [[gid, dict(names)] for gid, names in sorted(groups.items())]
 
 

@@ -65,7 +65,7 @@ def config_key(num: int) -> str:
     return f"config/{num:015d}"
 
 
-def request_key(request: bytes) -> str:
+def request_outcome_key(request: bytes) -> str:
     """Return the key of a request's outcome."""
     return f"request/{request.hex()}"
 

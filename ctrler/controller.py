@@ -49,7 +49,7 @@ from shardkv.ctrler.config_store import (
     pack_config,
     pack_outcome,
     pack_past_config,
-    request_key,
+    request_outcome_key,
 )
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupClientFactory, GroupDirectory, server_names
@@ -83,7 +83,7 @@ from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.replies import statuses_of
 
-POST_CHANGE_STEP = remote_step("config.next", "the next configuration is posted")
+STORE_NEXT_CHANGE_STEP = remote_step("config.next", "the next configuration is posted")
 RECORD_HISTORY_STEP = remote_step("config.record", "a configuration goes into the history")
 MAKE_CURRENT_STEP = remote_step("config.current", "a configuration comes into force")
 
@@ -276,10 +276,10 @@ class Controller:
         self._posts += 1
         nonce = self._nonce + self._posts.to_bytes(4, "big")
         change = change._replace(nonce=nonce, time_ms=self._wall_ms())
-        POST_CHANGE_STEP.begin.reach()
+        STORE_NEXT_CHANGE_STEP.begin.reach()
         try:
             version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), state.next_version)
-            POST_CHANGE_STEP.done.reach()
+            STORE_NEXT_CHANGE_STEP.done.reach()
             return state._replace(change=change, next_version=version)
         except (VersionMismatch, NoKey):
             return None
@@ -388,7 +388,7 @@ class Controller:
         decided = wanted if ours else (await self.records.past(wanted.num)).config
         if change.request:
             await self.records.create(
-                request_key(change.request), pack_outcome(_outcome(change, decided, self._causes))
+                request_outcome_key(change.request), pack_outcome(_outcome(change, decided, self._causes))
             )
         RECORD_HISTORY_STEP.done.reach()
         return decided

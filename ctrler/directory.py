@@ -10,7 +10,7 @@ from hashlib import blake2b
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
-from shardkv.config import MAX_SERVERS, ShardConfig
+from shardkv.config import MAX_SERVERS_PER_GROUP, ShardConfig
 from shardkv.ctrler.config_store import addresses_key, pack_addresses, unpack_addresses_and_identity
 from shardkv.ctrler.groups import (
     GROUP_CALL_TIMEOUT_S,
@@ -49,14 +49,16 @@ def _merge_addresses(
 ) -> dict[str, str]:
     """Add the `reported` addresses to the `known` ones. Drop a known peer if `removed(its number)` is true.
 
-    The result has at most `MAX_SERVERS` entries, because the command that moves a shard to this group cannot carry more
-    addresses. If there are more, some belong to removed peers. So the unreported peers with the lowest numbers are
-    dropped, until the group's leader reports its members.
+    The result has at most `MAX_SERVERS_PER_GROUP` entries, because the command that moves a shard to this group cannot
+    carry more addresses. If there are more, some belong to removed peers. So the unreported peers with the lowest
+    numbers are dropped, until the group's leader reports its members.
     """
     # A report may use any name. One that is not like "server-1-0" gets -1: it has no number to ask `removed` about.
     numbers = {name: (parse_peer_name(name) or (0, -1))[1] for name in known if name not in reported}
     others = sorted((name for name, peer in numbers.items() if peer < 0 or not removed(peer)), key=numbers.__getitem__)
-    return {name: known[name] for name in others[max(0, len(others) + len(reported) - MAX_SERVERS) :]} | dict(reported)
+    return {name: known[name] for name in others[max(0, len(others) + len(reported) - MAX_SERVERS_PER_GROUP) :]} | dict(
+        reported
+    )
 
 
 class GroupDirectory:

@@ -54,7 +54,7 @@ from shardkv.client.router import LIST_TOKENS_METHOD as TOKENS_METHOD
 from shardkv.client.router import QUERY_METHOD as QUERY_METHOD
 from shardkv.client.router import REPORT_ADDRESSES_METHOD as REPORT_METHOD
 from shardkv.client.router import REPORT_MEMBERS_METHOD as MEMBERS_METHOD
-from shardkv.config import MAX_CONFIG_NUM, MAX_GID, MAX_NAME_BYTES, MAX_SERVERS
+from shardkv.config import MAX_CONFIG_NUM, MAX_GID, MAX_SERVER_NAME_BYTES, MAX_SERVERS_PER_GROUP
 from shardkv.ctrler.request_types import (
     CancelChange,
     ChangeRequest,
@@ -131,7 +131,7 @@ class ControllerMethod(IntEnum):
     OVERVIEW = 60
 
 
-def checked_request(value: Any) -> bytes:
+def checked_request_id(value: Any) -> bytes:
     """Return `value` if it is a valid request id, which is at most 64 bytes. Raises `CodecError` otherwise."""
     if type(value) is not bytes or len(value) > 64:
         raise CodecError(f"not a request id: {short_repr(value)}")
@@ -152,8 +152,12 @@ def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
     for item in checked_array(value):
         gid, addresses = checked_array(item, 2)
         servers = tuple(checked_array(addresses))
-        if not 0 < len(servers) <= MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in servers):
-            raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {short_repr(addresses)}")
+        if not 0 < len(servers) <= MAX_SERVERS_PER_GROUP or any(
+            type(a) is not str or len(a) > MAX_SERVER_NAME_BYTES for a in servers
+        ):
+            raise CodecError(
+                f"group {gid!r:.20} needs 1..{MAX_SERVERS_PER_GROUP} addresses, not {short_repr(addresses)}"
+            )
         groups[checked_gid(gid)] = servers
     if not groups:
         raise CodecError("no group is named")
@@ -168,15 +172,15 @@ def checked_gids(value: Any) -> list[int]:
     return gids
 
 
-def checked_names(value: Any) -> dict[str, str]:
+def checked_addresses_by_peer_name(value: Any) -> dict[str, str]:
     """Return `value` if it is one group's {peer name: address}.
 
     Raises `CodecError` for another type, too many peers, or a text that is too long.
     """
-    if type(value) is not dict or len(value) > MAX_SERVERS:
+    if type(value) is not dict or len(value) > MAX_SERVERS_PER_GROUP:
         raise CodecError(f"not the addresses of a group: {short_repr(value)}")
     for item in (*value.keys(), *value.values()):
-        if type(item) is not str or len(item) > MAX_NAME_BYTES:
+        if type(item) is not str or len(item) > MAX_SERVER_NAME_BYTES:
             raise CodecError(f"not a name or an address: {short_repr(item)}")
     return value
 
@@ -196,10 +200,10 @@ def checked_text(value: Any) -> str:
 def checked_recovery_request(value: Any) -> RecoveryRequest:
     """Decode a recovery request from an array. Raises `CodecError` if it is malformed or its id is empty."""
     request, lost, targets, sources, empty = checked_array(value, 5)
-    if not checked_request(request) or type(empty) is not bool:
+    if not checked_request_id(request) or type(empty) is not bool:
         raise CodecError(f"not the request of a recovery: {short_repr(value)}")
     pairs = (checked_array(pair, 2) for pair in checked_array(sources))
-    named = tuple((checked_request(digest), checked_text(name)) for digest, name in pairs)
+    named = tuple((checked_request_id(digest), checked_text(name)) for digest, name in pairs)
     return RecoveryRequest(
         request, tuple(checked_gids(lost)), tuple(map(checked_gid, checked_array(targets))), named, empty
     )
@@ -208,16 +212,16 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
 def _retire_fields(args: list[Any]) -> list[Any]:
     """Check RETIRE's arguments, and return the fields of `RetireGroups`. Earlier releases omit the last one."""
     gids, arrived, *asked = checked_array(args, 3 if args[2:] else 2)
-    return [checked_gids(gids), checked_moves(arrived), checked_recovery_request(asked[0]) if asked else None]
+    return [checked_gids(gids), checked_shard_move_nums(arrived), checked_recovery_request(asked[0]) if asked else None]
 
 
-def checked_peers(value: Any) -> dict[int, dict[str, str]]:
+def checked_peer_addresses_by_gid(value: Any) -> dict[int, dict[str, str]]:
     """Decode `[[gid, {peer name: address}], ...]`, which may be empty. Raises `CodecError` if it is malformed."""
     pairs = (checked_array(pair, 2) for pair in checked_array(value))
-    return {checked_gid(gid): checked_names(names) for gid, names in pairs}
+    return {checked_gid(gid): checked_addresses_by_peer_name(names) for gid, names in pairs}
 
 
-def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
+def checked_shard_move_nums(value: Any) -> frozenset[tuple[int, int]]:
     """Decode `[[shard, number of the change that moved it], ...]`. Raises `CodecError` if it is malformed."""
     pairs = (checked_array(pair, 2) for pair in checked_array(value))
     return frozenset((checked_shard(shard), checked_int(num, 1, MAX_CONFIG_NUM, "a number")) for shard, num in pairs)
@@ -230,9 +234,13 @@ def _recover_fields(args: list[Any]) -> list[Any]:
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in pairs}
     highest = checked_int(highest, 0, MAX_CONFIG_NUM, "a number")
     order = RecoveryOrder(
-        checked_gids(lost), checked_peers(peers), highest, owners, checked_text(text)[:MAX_DESCRIPTION_CHARS]
+        checked_gids(lost),
+        checked_peer_addresses_by_gid(peers),
+        highest,
+        owners,
+        checked_text(text)[:MAX_DESCRIPTION_CHARS],
     )
-    return [checked_request(request), order]
+    return [checked_request_id(request), order]
 
 
 def _standing_fields(args: list[Any]) -> list[Any]:
@@ -244,13 +252,13 @@ def _standing_fields(args: list[Any]) -> list[Any]:
     try:
         gid, names = checked_array(args, 2)
         is_shard_group = checked_int(gid, 0, MAX_GID, "a group") != 0
-        return [gid, checked_names(names) if is_shard_group and names is not None else None]
+        return [gid, checked_addresses_by_peer_name(names) if is_shard_group and names is not None else None]
     except CodecError as problem:
         raise Refused(str(problem)) from problem
 
 
 def _checked_cancel_target(value: Any) -> int | bytes:
-    return value if type(value) is int else checked_request(value)
+    return value if type(value) is int else checked_request_id(value)
 
 
 def _token_name(value: Any) -> str:
@@ -283,7 +291,7 @@ METHODS: Methods = {
     ControllerMethod.HISTORY: _method_row(
         Role.READ, GetHistory, positional_args(_check_config_number, optional(_check_config_number))
     ),
-    ControllerMethod.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request)),
+    ControllerMethod.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request_id)),
     ControllerMethod.REPAIRS: _method_row(Role.READ, ListRepairs, ignore_args),
     ControllerMethod.OVERVIEW: _method_row(Role.READ, GetOverview, positional_args()),
     ControllerMethod.CANCEL: _method_row(
@@ -299,22 +307,26 @@ METHODS: Methods = {
     ControllerMethod.PASS_ON: _method_row(
         Role.ADMIN, PassOn, positional_args(checked_gid, of_type(bytes, "a command"))
     ),
-    ControllerMethod.REPORT: _method_row(Role.PEER, ReportAddresses, positional_args(checked_gid, checked_names)),
+    ControllerMethod.REPORT: _method_row(
+        Role.PEER, ReportAddresses, positional_args(checked_gid, checked_addresses_by_peer_name)
+    ),
     ControllerMethod.MEMBERS: _method_row(
         Role.PEER,
         ReportMembers,
-        positional_args(checked_gid, checked_names, list_of(_check_peer_number), _check_peer_number),
+        positional_args(checked_gid, checked_addresses_by_peer_name, list_of(_check_peer_number), _check_peer_number),
     ),
     ControllerMethod.STANDING: _method_row(Role.PEER, GetStanding, _standing_fields),
-    ControllerMethod.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request, checked_groups)),
-    ControllerMethod.JOIN: _method_row(Role.ADMIN, Join, positional_args(checked_request, checked_groups)),
-    ControllerMethod.LEAVE: _method_row(Role.ADMIN, Leave, positional_args(checked_request, checked_gids)),
+    ControllerMethod.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request_id, checked_groups)),
+    ControllerMethod.JOIN: _method_row(Role.ADMIN, Join, positional_args(checked_request_id, checked_groups)),
+    ControllerMethod.LEAVE: _method_row(Role.ADMIN, Leave, positional_args(checked_request_id, checked_gids)),
     ControllerMethod.MOVE: _method_row(
-        Role.ADMIN, MoveShard, positional_args(checked_request, checked_shard, checked_gid)
+        Role.ADMIN, MoveShard, positional_args(checked_request_id, checked_shard, checked_gid)
     ),
-    ControllerMethod.UPGRADE: _method_row(Role.ADMIN, Upgrade, positional_args(checked_request, checked_level)),
+    ControllerMethod.UPGRADE: _method_row(Role.ADMIN, Upgrade, positional_args(checked_request_id, checked_level)),
     ControllerMethod.REBUILD: _method_row(
-        Role.ADMIN, RebuildConfig, positional_args(checked_request, checked_peers, list_of(checked_gid))
+        Role.ADMIN,
+        RebuildConfig,
+        positional_args(checked_request_id, checked_peer_addresses_by_gid, list_of(checked_gid)),
     ),
     ControllerMethod.RECOVER: _method_row(Role.ADMIN, Recover, _recover_fields),
 }

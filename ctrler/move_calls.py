@@ -47,13 +47,13 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import (
     DeleteShard,
     Freeze,
-    Handover,
     Install,
     InstallChunk,
     Keep,
     LiveChunk,
     Method,
     Note,
+    ShardHandoverCommand,
     encode_command,
 )
 from shardkv.wire.replies import (
@@ -271,12 +271,12 @@ class MoveCalls:
 
     # --- retries -----------------------------------------------------------------------------------------------------
 
-    async def command(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
+    async def command(self, group: ShardGroup, step: str, command: ShardHandoverCommand | DeleteShard | Keep) -> Reply:
         """Commit a command at `group`, and return the reply. All commands of a move pass through here.
 
         The status shows the wait as `step`. If the group refuses because its level is too low, raise it and send again.
         """
-        if not isinstance(command, Handover):
+        if not isinstance(command, ShardHandoverCommand):
             return await self._commit(group, step, command)
         command = command._replace(level=self._level)
         reply = await self._commit(group, step, command)
@@ -290,14 +290,16 @@ class MoveCalls:
             raise UnexpectedReply(f"change {self._num}, shard {self.shard}: {why}")
         return await self._commit(group, step, command)
 
-    async def _commit(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
+    async def _commit(self, group: ShardGroup, step: str, command: ShardHandoverCommand | DeleteShard | Keep) -> Reply:
         def ask(**timeouts: float) -> Awaitable[list[Any]]:
             return group.command(encode_command(self._with_time_since_freeze(command)), **timeouts)
 
         self.report_waiting(group, step)
         return await self._retry_until_answered(group, step, ask, ok_field_count(command))
 
-    def _with_time_since_freeze(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
+    def _with_time_since_freeze(
+        self, command: ShardHandoverCommand | DeleteShard | Keep
+    ) -> ShardHandoverCommand | DeleteShard | Keep:
         """Add the time since the freeze to an INSTALL, so that keys keep ageing. Return other commands unchanged."""
         if not isinstance(command, Install) or self._frozen_at is None:
             return command

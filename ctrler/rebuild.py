@@ -97,7 +97,7 @@ async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIME
     return holdings_of(reply)
 
 
-async def has_shards(group: ShardGroup, deadline_s: float = LOST_GROUP_PROBE_TIMEOUT_S) -> bool:
+async def answers_with_full_shard_copy(group: ShardGroup, deadline_s: float = LOST_GROUP_PROBE_TIMEOUT_S) -> bool:
     """Return whether the group answers in time with a served or frozen copy of any shard, and so is not lost."""
     try:
         held = await fetch_holdings(group, deadline_s)
@@ -138,7 +138,7 @@ def decide_owners(
     by_shard = _records_by_shard(answers)
     for shard in range(shards):
         records = by_shard.get(shard, {})
-        owner = _owner(shard, records, answers.keys(), lost)
+        owner = _latest_copy_holder_if_certain(shard, records, answers.keys(), lost)
         if owner is not None:
             decision.owners.append(owner)
             decision.tasks |= _cleanup_tasks(shard, records, owner)
@@ -191,7 +191,9 @@ def _cleanup_tasks(shard: int, records: Mapping[int, Holding], owner: int) -> se
     }
 
 
-def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]) -> int | None:
+def _latest_copy_holder_if_certain(
+    shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]
+) -> int | None:
     """Return the group with the latest copy of `shard`, or None if its `records`, by gid, leave a doubt.
 
     Raises `Refused` if one group serves the shard while another has a copy that is as new or newer.
@@ -400,7 +402,7 @@ class Rebuild:
     async def _require_lost(self, gid: int) -> None:
         """Raise `Refused` if a group declared lost answers with shards. It would take writes that a recovery then
         drops."""
-        if await has_shards(self._controller.directory.group_at(gid, self._peers.all_addresses(gid))):
+        if await answers_with_full_shard_copy(self._controller.directory.group_at(gid, self._peers.all_addresses(gid))):
             raise Refused(f"group {gid} answers, and has shards: leave out --lost {gid}, or stop its peers first")
 
     def _groups(self) -> dict[int, dict[str, str]]:

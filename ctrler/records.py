@@ -20,7 +20,7 @@ from shardkv.ctrler.config_store import (
     ConfigStore,
     config_key,
     pack_outcome,
-    request_key,
+    request_outcome_key,
     unpack_change,
     unpack_config,
     unpack_outcome,
@@ -134,7 +134,7 @@ class Records:
         """Return a request's stored outcome, or None if the id is empty or unknown, or its change has not ended."""
         if not request:
             return None
-        value, _ = await self.get(request_key(request), newest=False)
+        value, _ = await self.get(request_outcome_key(request), newest=False)
         return None if value is None else unpack_outcome(value)
 
     async def replay(self, request: bytes) -> int | None:
@@ -149,7 +149,7 @@ class Records:
         if request:
             self.refusing.append(request)
             try:
-                await self.create(request_key(request), pack_outcome(ChangeOutcome(0, why)))
+                await self.create(request_outcome_key(request), pack_outcome(ChangeOutcome(0, why)))
             finally:
                 self.refusing.remove(request)
 

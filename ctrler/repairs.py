@@ -23,7 +23,7 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Repair, checked_repair
 from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_record
 from shardkv.ctrler.groups import MAX_GROUP_CALL_TIMEOUT_S, ShardGroup
-from shardkv.ctrler.methods import checked_gid, checked_moves, checked_recovery_request
+from shardkv.ctrler.methods import checked_gid, checked_recovery_request, checked_shard_move_nums
 from shardkv.ctrler.request_types import RecoveryRequest
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import checked_array, dumps, loads_stored
@@ -115,7 +115,7 @@ def unpack_repairs(value: bytes | None) -> Repairs:
     return Repairs(
         checked_int(epoch, 0, MAX_EPOCH, "an epoch"),
         frozenset(map(checked_gid, checked_array(retired))),
-        checked_moves(arrived),
+        checked_shard_move_nums(arrived),
         tuple(map(checked_repair, checked_array(made))),
         tuple(map(checked_recovery_request, checked_array(asked[0]))) if asked else (),
     )

@@ -20,7 +20,7 @@ import trio
 
 from shardkv.client.controller_caller import hash_addresses
 from shardkv.client.router import Routing, encode_routing
-from shardkv.config import MAX_SERVERS, ShardConfig
+from shardkv.config import MAX_SERVERS_PER_GROUP, ShardConfig
 from shardkv.ctrler.api import RequestState
 from shardkv.ctrler.change_queue import QueuedChange, QueueFull
 from shardkv.ctrler.config_store import (
@@ -328,14 +328,15 @@ class ControllerService:
         return reply
 
     def _note_used_group(self, gid: int, addresses: dict[str, str]) -> None:
-        """Remember where peers of a group that has held shards listen. Keep at most `MAX_SERVERS`, the latest."""
+        """Remember where peers of a group that has held shards listen. Keep at most `MAX_SERVERS_PER_GROUP`, the
+        latest."""
         known = [*self._used_groups.get(gid, {}).items(), *addresses.items()]
         # No group has more peers, so some were removed. Names are counted, so that a repeated call pushes out no other.
-        if len(dict(known)) > MAX_SERVERS:
-            known = known[-MAX_SERVERS:]
+        if len(dict(known)) > MAX_SERVERS_PER_GROUP:
+            known = known[-MAX_SERVERS_PER_GROUP:]
         self._used_groups[gid] = dict(known)
         callers = dict.fromkeys((*addresses.values(), *self._callers.get(gid, ())))
-        self._callers[gid] = list(callers)[: 2 * MAX_SERVERS]  # enough for two groups
+        self._callers[gid] = list(callers)[: 2 * MAX_SERVERS_PER_GROUP]  # enough for two groups
 
     def _enqueue(self, request: ChangeRequest, call: Call) -> None:
         """Queue a change, to reply when it has ended. Reply at once if this peer does not lead or the queue is full."""

@@ -15,13 +15,13 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import Entry
 
-MAX_BACKLOG_BYTES, MAX_BACKLOG_AGE_S = 8 << 20, 1.0
-"""A backlog is long if it has more than `MAX_BACKLOG_BYTES` bytes, or has not been empty for more than
-`MAX_BACKLOG_AGE_S` seconds."""
+LONG_APPLY_BACKLOG_BYTES, LONG_APPLY_BACKLOG_AGE_S = 8 << 20, 1.0
+"""A backlog is long if it has more than `LONG_APPLY_BACKLOG_BYTES` bytes, or has not been empty for more than
+`LONG_APPLY_BACKLOG_AGE_S` seconds."""
 
 
 class _BacklogNode(Protocol):
-    """What `Backlog` uses of its node."""
+    """What `ApplyBacklog` uses of its node."""
 
     core: RaftCore
     rsm: Rsm
@@ -29,7 +29,7 @@ class _BacklogNode(Protocol):
     clock: Callable[[], float]
 
 
-class Backlog:
+class ApplyBacklog:
     """The committed entries that are not applied yet. Each turn applies as many whole entries as it has time for."""
 
     def __init__(self, node: _BacklogNode) -> None:
@@ -71,7 +71,7 @@ class Backlog:
         if not self.entries:
             return False
         size = node.core.state.log.bytes_between(node.rsm.applied.index, self.entries[-1].id.index)
-        return size > MAX_BACKLOG_BYTES or node.clock() - self._since > MAX_BACKLOG_AGE_S
+        return size > LONG_APPLY_BACKLOG_BYTES or node.clock() - self._since > LONG_APPLY_BACKLOG_AGE_S
 
     def apply_some(self) -> bool:
         """Apply as many waiting entries as this turn has time for. Return True if any was applied."""

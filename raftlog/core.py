@@ -332,7 +332,7 @@ class RaftCore:
             leadership.on_append_reply(state, leader, sender, message, now)
             # A refusal, or less in a heartbeat's reply than was acknowledged, may show that the follower went back.
             if message.match is None:
-                rollback.on_refusal(state, leader, sender, message)
+                rollback.on_append_refused(state, leader, sender, message)
         elif isinstance(message, HeartbeatReply):
             leadership.on_heartbeat_reply(state, leader, sender, message, now)
             rollback.on_heartbeat_reply(state, leader, sender, message)
@@ -440,7 +440,7 @@ class RaftCore:
         leadership.end_idle(state, state.role)
         if why := leadership.replacement_refusal(state, state.role, peer, incarnation, now):
             return ReplacementRefused(why)
-        membership = leadership.with_incarnation(state.membership, peer, incarnation)
+        membership = leadership.membership_with_incarnation(state.membership, peer, incarnation)
         (outcome,) = leadership.propose(state, state.role, [leadership.membership_proposal(membership, time_ms)], now)
         return outcome if isinstance(outcome, LogId) else ReplacementRefused(f"not taken: {outcome.name.lower()}")
 

@@ -25,7 +25,8 @@ OPERATION_AUTHORS: Final = 3
 """An operation in the log names who has sent it (`shardkv.raftlog.authors`)."""
 
 VERSION_FLOORS: Final = 4
-"""A shard may have a floor of versions, so it can come back from an old copy (`shardkv.wire.shard_copy.with_floor`)."""
+"""A shard may have a floor of versions, so it can come back from an old copy
+(`shardkv.wire.shard_copy.restored_summary_with_floor`)."""
 TRANSACTION_EXPIRY_STEPS: Final = 4
 """Transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.wire.protocol`)."""
 MEMBER_CHANGES: Final = 4

@@ -85,7 +85,7 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
         return
     # A leader that went back in time may have given other entries the positions that this log has already.
     # The usual append begins at the end of this log, and has nothing to be compared with.
-    if prev.index < state.log.last.index and rollback.contradicts(state, sender, entries, now):
+    if prev.index < state.log.last.index and rollback.entries_conflict_illegally(state, sender, entries, now):
         return
     _append_new_entries(state, entries)
     match = message.prev.index + len(message.entries)

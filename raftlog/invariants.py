@@ -320,10 +320,10 @@ def _check_continuing_leader(core: RaftCore, before: CoreCapture, after: CoreCap
     waiting = after.rounds[after.confirmed :]
     for context, index in dict.fromkeys((*before.rounds, *after.rounds)):
         if (context, index) not in waiting and (context, index) not in before.rounds[: before.confirmed]:
-            _check_confirmed(core, before, context, index)
+            _check_read_round_confirmed(core, before, context, index)
 
 
-def _check_confirmed(core: RaftCore, before: CoreCapture, context: int, index: int) -> None:
+def _check_read_round_confirmed(core: RaftCore, before: CoreCapture, context: int, index: int) -> None:
     """Check that a majority has confirmed the round. Since `before`, a voter may have done so and then come, gone or
     ceased to count."""
     state, leader = core.state, core.state.role

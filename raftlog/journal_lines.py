@@ -49,7 +49,7 @@ REQUEST_LINE_PREFIX = "asked by "
 
 # In the following names, each {} stands for a number.
 
-LAST_HEARTBEAT = "last heartbeat was sent at ms: {}"
+LAST_HEARTBEAT_SENT_LINE = "last heartbeat was sent at ms: {}"
 """The line's `peer`, the leader of its term, still ran at this time of the group."""
 
 LAST_HEARTBEAT_ANSWER = "disk {} answered the heartbeat sent at ms: {}"

@@ -750,7 +750,7 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
     return ""
 
 
-def with_incarnation(membership: Membership, peer: PeerId, incarnation: int) -> Membership:
+def membership_with_incarnation(membership: Membership, peer: PeerId, incarnation: int) -> Membership:
     """Return a copy of the membership in which the voter `peer` has this incarnation."""
     voters = tuple(Member(m.id, incarnation) if m.id == peer else m for m in membership.voters)
     return replace(membership, voters=voters)

@@ -28,7 +28,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.raftlog import features
-from shardkv.raftlog.backlog import Backlog
+from shardkv.raftlog.backlog import ApplyBacklog
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, STORE_TIME_WITH_OTHER_COMMIT
 from shardkv.raftlog.integrity import NodeStateHashChecker
@@ -211,7 +211,7 @@ class Node:
         self._inbox: deque[Envelope] = deque()
         self._submitted: list[Submitted] = []
         self._submitted_bytes = 0
-        self._backlog = Backlog(self)
+        self._backlog = ApplyBacklog(self)
         self._reads = NodeReads(self)
         self._journal = NodeJournal(core.state, wall_ms)
         self._entries_wanted: deque[EntriesWanted] = deque()

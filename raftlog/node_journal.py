@@ -15,7 +15,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 
-from shardkv.raftlog.journal_lines import CAUGHT_UP, LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, LEADERLESS, PEER_UNREACHABLE
+from shardkv.raftlog.journal_lines import (
+    CAUGHT_UP,
+    LAST_HEARTBEAT_ANSWER,
+    LAST_HEARTBEAT_SENT_LINE,
+    LEADERLESS,
+    PEER_UNREACHABLE,
+)
 from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, SnapshotChunk
 from shardkv.raftlog.state import CoreState, JournalEvent, Leader
 from shardkv.raftlog.storage import JournalRecord
@@ -130,7 +136,7 @@ class NodeJournal:
         if self._heartbeat is not None:
             leader, heartbeat = self._heartbeat
             self._heartbeat = None
-            self.add([JournalEvent(LAST_HEARTBEAT.format(heartbeat.time_ms), heartbeat.term, leader)])
+            self.add([JournalEvent(LAST_HEARTBEAT_SENT_LINE.format(heartbeat.time_ms), heartbeat.term, leader)])
 
     # --- the end of a recovery ---------------------------------------------------------------------------------------
 

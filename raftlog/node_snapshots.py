@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import trio
 
-from shardkv.raftlog.backlog import Backlog
+from shardkv.raftlog.backlog import ApplyBacklog
 from shardkv.raftlog.journal_lines import SNAPSHOT_LAST_INDEX, SNAPSHOT_REPLACED_ENTRIES
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
 from shardkv.raftlog.snapshot import SendingNode, SnapshotName, SnapshotReceiver, SnapshotSender
@@ -24,7 +24,7 @@ class _SnapshotNode(SendingNode, Protocol):
     """What `NodeSnapshots` uses of its node, beyond what the senders do."""
 
     log: Writer
-    _backlog: Backlog
+    _backlog: ApplyBacklog
     _stopping: bool
     _ring: Callable[[], Any]
 

@@ -19,7 +19,7 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.storage import read_group_and_wall_time, write_group_and_wall_time
 from shardkv.store.engine import Writer
-from shardkv.store.failpoints import DurableStep
+from shardkv.store.failpoints import DurableStepFailpoints
 
 ALARM_RETRY_MS = 100
 """If the command of an alarm was proposed but not applied, the leader proposes it again after this many
@@ -47,7 +47,7 @@ class _TimeNode(Protocol):
 class NodeTime:
     """The part of a node that reports and stores the group's time, and proposes the alarm's command."""
 
-    def __init__(self, node: _TimeNode, save_step: DurableStep) -> None:
+    def __init__(self, node: _TimeNode, save_step: DurableStepFailpoints) -> None:
         """Start the group's clock from the stored time, and let the node's core read and set it.
 
         `save_step` labels the database commits that store the time, so that crash tests can stop the peer at them.

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.types import LogId, Membership
-from shardkv.store.failpoints import DurableStep
+from shardkv.store.failpoints import DurableStepFailpoints
 
 
 class Observer(Protocol):
@@ -24,6 +24,6 @@ class Observer(Protocol):
         """Note that the installation of a snapshot begins. The arguments are the sender's description of the
         snapshot."""
 
-    def committed(self, step: DurableStep) -> None:
+    def committed(self, step: DurableStepFailpoints) -> None:
         """Note that a save, a flush, a compaction or a step of an installation is durable, and that the node knows
         it."""

@@ -53,8 +53,8 @@ from shardkv.raftlog.storage import (
     awaits_release_after_rollback,
     carry_clock_over_restart,
     check_level,
+    decode_journal_record,
     index_key,
-    journal_record,
     read_applied,
     read_base,
     read_entries,
@@ -199,7 +199,7 @@ def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
     hard = read_hard(txn)
     base, membership = read_base(txn)
     entries = tuple(read_entries(txn))
-    last = _check_order(base, entries)
+    last = _last_id_if_contiguous_or_raise(base, entries)
 
     def position_at(index: int) -> LogId:
         return base if index == base.index else entries[index - base.index - 1].id
@@ -229,7 +229,7 @@ def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
     return InitialState(hard, base, membership, entries, applied, read_start_count(txn), needs_snapshot=needs_snapshot)
 
 
-def _check_order(base: LogId, entries: Sequence[Entry]) -> LogId:
+def _last_id_if_contiguous_or_raise(base: LogId, entries: Sequence[Entry]) -> LogId:
     """Return the log's last position. Raises `CorruptLog` at a gap or a falling term, and `UnknownLevel`."""
     last = base
     for entry in entries:
@@ -294,7 +294,7 @@ def _stopped_cleanly(txn: ReadTxn) -> bool:
     """Return whether the peer's last run ended with a clean stop, or the peer never ran."""
     try:
         last = txn.last("journal", index_key(1))
-        return last is None or journal_record(*last).name == "stop"
+        return last is None or decode_journal_record(*last).name == "stop"
     except CorruptRecord:
         return False  # to assume a crash only makes the scrub hurry
 
@@ -313,7 +313,7 @@ def _crash_time_journal_line(log: ReadTxn, initial: InitialState, now_ms: int) -
         ):
             # An entry has the group's time, and the journal has this machine's.
             wall_ms = min(entry_ms + clock.wall_ms - clock.time_ms, now_ms)
-            if wall_ms > journal_record(*last_line).time_ms:
+            if wall_ms > decode_journal_record(*last_line).time_ms:
                 return [JournalRecord(wall_ms, initial.boot, "alive", initial.hard.term, None)]
     return []
 
@@ -356,7 +356,7 @@ def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSave
         hard = read_hard(txn)
         # Only in a file can damage change a key, and so break the order that searches rely on.
         if isinstance(log, _SalvageableEngine) and _has_misplaced_key(log):
-            notes += _restore_order(log, txn)
+            notes += _rewrite_entries_in_key_order(log, txn)
         entries = _read_entries(txn, applied[0])
         notes += [str(finding) for finding in entries.bad]
 
@@ -414,7 +414,7 @@ def _has_misplaced_key(log: _SalvageableEngine) -> bool:
         return False  # missing records are found as a gap, or by `log_end`
 
 
-def _restore_order(log: _SalvageableEngine, txn: WriteTxn) -> list[str]:
+def _rewrite_entries_in_key_order(log: _SalvageableEngine, txn: WriteTxn) -> list[str]:
     """Write the entries again, with an empty record in the place of each damaged one. Return a note on each of those.
 
     A search can go astray at a misplaced key. The repair would then cut readable entries unseen, or read in a circle.

@@ -125,7 +125,7 @@ def on_release_from_rollback(state: CoreState, at: LogId) -> None:
 # --- its leader ------------------------------------------------------------------------------------------------------
 
 
-def on_refusal(state: CoreState, leader: Leader, sender: PeerId, message: AppendReply) -> None:
+def on_append_refused(state: CoreState, leader: Leader, sender: PeerId, message: AppendReply) -> None:
     """Handle a refused append at the leader. If the refusal reports a rollback, or shows that the peer failed a check,
     forget what the peer had acknowledged so that it is sent the entries again."""
     progress = leader.progress.get(sender)
@@ -195,7 +195,7 @@ def resign_after_rollback(state: CoreState, now: float) -> None:
 # --- contradictions --------------------------------------------------------------------------------------------------
 
 
-def contradicts(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], now: float) -> bool:
+def entries_conflict_illegally(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], now: float) -> bool:
     """Return whether these entries differ from ours in a way that Raft rules out. Then they must be neither taken nor
     acknowledged."""
     for entry in entries:

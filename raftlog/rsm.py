@@ -63,7 +63,7 @@ UNDECODABLE_ENTRY_REPLY = dumps([255, "undecodable entry"])
 
 
 @dataclass(frozen=True, slots=True)
-class Waiter:
+class ProposedEntryCallbacks:
     """The operations of an entry that this peer has proposed in `term`, each with the callback for its outcome."""
 
     term: int
@@ -138,7 +138,7 @@ class Rsm:
         self.sessions_max = sessions_max
         self.machine = machine
         self.writer = writer
-        self.waiters: dict[int, Waiter] = {}
+        self.waiters: dict[int, ProposedEntryCallbacks] = {}
         self.repeats = InFlightOperations()
         self.flushing: LogId | None = None
         """The position that the running flush will make durable. None if there is no flush."""
@@ -189,7 +189,7 @@ class Rsm:
     ) -> None:
         """Remember the operations of the entry that was proposed at position `at`, and the callback of each, so that
         they get their outcome when an entry is applied there."""
-        self.waiters[at.index] = Waiter(at.term, operations, done)
+        self.waiters[at.index] = ProposedEntryCallbacks(at.term, operations, done)
 
     def apply(self, entries: Sequence[Entry], membership_at: Callable[[int], Membership]) -> None:
         """Apply committed entries to the state machine in order, and call the callbacks that wait for them.
@@ -227,7 +227,7 @@ class Rsm:
                 for done in waiter.done:
                     done(NotTaken(f"another entry, of term {entry.id.term}, is committed at {entry.id.index}"))
 
-    def _apply_command(self, entry: Entry, ours: Waiter | None) -> list[bytes]:
+    def _apply_command(self, entry: Entry, ours: ProposedEntryCallbacks | None) -> list[bytes]:
         if ours is not None:
             operations = ours.operations  # this peer has encoded them, and saves the time to decode them
         else:

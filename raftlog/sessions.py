@@ -333,7 +333,7 @@ class Sessions:
         if self._long_bytes.get(scope, MAX_LONG_REPLY_BYTES_PER_SCOPE + 1) <= MAX_LONG_REPLY_BYTES_PER_SCOPE:
             return
         self._write_sessions()
-        oldest_first = sorted(_long_replies(self._txn, scope))
+        oldest_first = sorted(_scan_long_reply_sizes(self._txn, scope))
         total = sum(size for *_, size in oldest_first)
         # The count may show that nothing must go. Otherwise a fixed amount goes: enough to make this search rare, and
         # little enough to keep one operation short.
@@ -461,7 +461,7 @@ def _drop_reply(txn: WriteTxn, key: bytes, seq: int, counted: Counters) -> int:
     return len(reply)
 
 
-def _long_replies(txn: ReadTxn, scope: bytes) -> Iterator[tuple[int, bytes, int, int]]:
+def _scan_long_reply_sizes(txn: ReadTxn, scope: bytes) -> Iterator[tuple[int, bytes, int, int]]:
     """Yield, for each long reply in a scope, the last tick and the key of its session, its number, and its length. The
     replies themselves are not read."""
     for name, _ in txn.scan(SESSION_ORDER_TABLE, scope, prefix_stop(scope)):

@@ -64,7 +64,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, PeerId
 from shardkv.raftlog.window import TARGET_IN_FLIGHT_S, Window
 from shardkv.store.engine import NumberedReadTxn, Writer, WriteTxn
-from shardkv.store.failpoints import DurableStep, durable_step, failpoint
+from shardkv.store.failpoints import DurableStepFailpoints, durable_step, failpoint
 from shardkv.store.records import u64
 
 SnapshotName = tuple[int, LogId]
@@ -491,7 +491,7 @@ class SnapshotReceiver:
 
         self.log.submit(lambda txn: write_snapshot_install_intent(txn, at, membership), flip, INSTALL_INTENT_STEP)
 
-    def _notify_committed(self, step: DurableStep) -> None:
+    def _notify_committed(self, step: DurableStepFailpoints) -> None:
         if self.observer is not None:
             self.observer.committed(step)
 

@@ -144,7 +144,7 @@ class LeaderLostReport(NamedTuple):
 
 
 @dataclass(slots=True)
-class LeaderLoss:
+class FastFailoverState:
     """What a peer knows for a failover without an election timeout (`shardkv.raftlog.failover`). It outlasts changes of
     role."""
 
@@ -538,7 +538,7 @@ class CoreState:
         self.role: RoleState = Follower()
         self.terms_without_leader = 0  # terms that began since this peer led or heard a leader
         self.leader_heard = float("-inf")  # when a leader of any term was last heard
-        self.loss = LeaderLoss()
+        self.loss = FastFailoverState()
         self.installing: LogId | None = None
         self.stalled = self.no_space = False
         self.slow = False  # a leader has handed over because its save takes too long

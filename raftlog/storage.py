@@ -410,10 +410,10 @@ def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tu
 def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
     """Yield the lines of the journal, oldest first."""
     for key, payload in txn.scan("journal", index_key(1)):
-        yield journal_record(key, payload)
+        yield decode_journal_record(key, payload)
 
 
-def journal_record(key: bytes, payload: bytes) -> JournalRecord:
+def decode_journal_record(key: bytes, payload: bytes) -> JournalRecord:
     """Decode a row of the table "journal". Raises `CorruptRecord` if it is not a valid journal line."""
     try:
         row = checked_array(loads_stored(payload))
@@ -481,7 +481,7 @@ def _is_compaction(txn: ReadTxn, number: int) -> bool:
     key = index_key(number)
     try:
         payload = txn.get("journal", key) if number else None
-        return payload is not None and journal_record(key, payload).name.startswith(
+        return payload is not None and decode_journal_record(key, payload).name.startswith(
             (COMPACTED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX)
         )
     except CorruptRecord:

@@ -37,10 +37,10 @@ MAX_GID = 1 << 31
 """Shard groups have the numbers 1 to `MAX_GID`. In a configuration, 0 means nobody; elsewhere group 0 is the
 controllers."""
 
-MAX_SERVERS = 9
+MAX_SERVERS_PER_GROUP = 9
 """The most peers of a group."""
 
-MAX_NAME_BYTES = 255
+MAX_SERVER_NAME_BYTES = 255
 """The longest name of a peer, in bytes of UTF-8."""
 
 MAX_CONFIG_NUM = (1 << 23) - 1
@@ -105,7 +105,7 @@ class ShardConfig(_IndexSlot):
         if not 1 <= len(self.shards) <= MAX_SHARDS:
             raise ValueError(f"{len(self.shards)} shards; there must be 1..{MAX_SHARDS}")
         groups = {gid: _checked_servers(gid, servers) for gid, servers in sorted(_checked_gids(self.groups))}
-        _check_names(groups)
+        _check_server_names_unique(groups)
         for shard, gid in enumerate(self.shards):
             if type(gid) is not int or (gid != NO_OWNER_GID and gid not in groups):
                 raise ValueError(f"shard {shard} belongs to {gid!r:.60}, which is not a group of the configuration")
@@ -285,15 +285,15 @@ def _checked_gids(groups: Mapping[int, Any]) -> list[tuple[int, Any]]:
 
 def _checked_servers(gid: int, servers: Iterable[str]) -> tuple[str, ...]:
     names = _servers_tuple(gid, servers)
-    if not 1 <= len(names) <= MAX_SERVERS:
-        raise ValueError(f"group {gid} has {len(names)} servers; there must be 1..{MAX_SERVERS}")
+    if not 1 <= len(names) <= MAX_SERVERS_PER_GROUP:
+        raise ValueError(f"group {gid} has {len(names)} servers; there must be 1..{MAX_SERVERS_PER_GROUP}")
     for name in names:
-        if type(name) is not str or not name.isprintable() or not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
+        if type(name) is not str or not name.isprintable() or not 1 <= len(name.encode()) <= MAX_SERVER_NAME_BYTES:
             raise ValueError(f"not a valid name for a server of group {gid}: {name!r:.60}")
     return names
 
 
-def _check_names(groups: Mapping[int, tuple[str, ...]]) -> None:
+def _check_server_names_unique(groups: Mapping[int, tuple[str, ...]]) -> None:
     users: dict[str, int] = {}
     for gid, names in groups.items():
         for name in names:

@@ -99,7 +99,7 @@ def rescued_copies(directory: Path) -> list[Path]:
     return []
 
 
-def rescued_copy(directory: Path) -> Path | None:
+def newest_rescued_copy(directory: Path) -> Path | None:
     """Return the newest of the `rescued_copies`, for a message, or None. `shardkv.peer.put_back` decides whether it can
     be used."""
     return max(rescued_copies(directory), default=None)

@@ -16,7 +16,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from shardkv.wire.arguments import amount_number, key_bytes, ttl_ms, value_bytes, version_number
+from shardkv.wire.arguments import checked_add_amount, checked_expected_version, key_bytes, ttl_ms, value_bytes
 from shardkv.wire.protocol import (
     KEEP_TTL,
     AddStep,
@@ -50,7 +50,7 @@ class TxnResult(NamedTuple):
 
 def check(key: str | bytes, *, version: int | None = None, value: bytes | None = None) -> Check:
     """Check that the key has this version (0: it is missing), and this value. Without both: the key exists."""
-    return Check(key_bytes(key), version_number(version), None if value is None else value_bytes(value))
+    return Check(key_bytes(key), checked_expected_version(version), None if value is None else value_bytes(value))
 
 
 def get(key: str | bytes) -> GetStep:
@@ -70,7 +70,7 @@ def delete(key: str | bytes) -> DeleteStep:
 
 def add(key: str | bytes, amount: int = 1) -> AddStep:
     """Add to a number, which is stored as decimal text. A missing key counts as 0."""
-    return AddStep(key_bytes(key), amount_number(amount))
+    return AddStep(key_bytes(key), checked_add_amount(amount))
 
 
 def append(key: str | bytes, value: bytes) -> AppendStep:

@@ -24,7 +24,7 @@ import lmdb
 
 from shardkv.store.data_file import record_failed_commit
 from shardkv.store.engine import MAX_KEY_BYTES, CommitFailed, EngineInfo, NumberedReadTxn, StoreError, WriteTxn
-from shardkv.store.failpoints import DurableStep, Failpoint
+from shardkv.store.failpoints import DurableStepFailpoints, Failpoint
 from shardkv.store.lmdb_engine import LmdbEngine, _format_lmdb_error, _WriteTxn
 from shardkv.store.records import add_checksum_header, verify_and_unwrap_record
 
@@ -133,7 +133,7 @@ def _run_gc_if_due() -> None:
 _GC_TRIGGER_ITEMS = ((),) * 8
 
 
-class SharedEngine:
+class ThreadSharedEngine:
     """An `Engine` that a writer thread shares with the program's own threads. The writer thread uses `write`, which
     waits for its turn. All other threads use `draft` and `commit`, and never wait for a turn."""
 
@@ -157,7 +157,7 @@ class SharedEngine:
         except lmdb.Error as error:
             raise StoreError(f"{self._engine.path}: {error}") from error
 
-    def commit(self, draft: BufferedWriteTxn, step: DurableStep, before: Iterable[object]) -> bool:
+    def commit(self, draft: BufferedWriteTxn, step: DurableStepFailpoints, before: Iterable[object]) -> bool:
         """Make `draft` durable. Return False, with nothing written, if another commit has taken the draft's turn. The
         iterable `before` is consumed just before the commit, and must run no Python code. Raises `CommitFailed`; then
         the engine is fenced."""

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 from shardkv.store.errors import StoreError as StoreError
-from shardkv.store.failpoints import DurableStep
+from shardkv.store.failpoints import DurableStepFailpoints
 
 T = TypeVar("T")
 
@@ -202,14 +202,14 @@ class Writer(Protocol):
         ...
 
     def submit(
-        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
+        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """Queue a job. `step` names it for failpoints. Never blocks. After `fence()` or a failure the job is
         dropped."""
         ...
 
     def submit_inline(
-        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
+        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """Submit a short job, which the writer may run on the event loop's thread. Call `commit_inline` afterwards,
         before the loop goes on. If the disk lacks space, the job's transaction is aborted, and it runs again later."""

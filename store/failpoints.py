@@ -74,7 +74,7 @@ class Failpoint:
         self.spec, self._act, self.reached = spec, act, 0
 
 
-class DurableStep(NamedTuple):
+class DurableStepFailpoints(NamedTuple):
     """The three failpoints of a write: before it begins, before the commit, and after the commit but before anybody
     is told."""
 
@@ -88,7 +88,7 @@ class DurableStep(NamedTuple):
         return self.begin.name.rpartition(".")[0]
 
 
-class RemoteStep(NamedTuple):
+class RemoteStepFailpoints(NamedTuple):
     """The two failpoints of a step that another process does: before the request, and after the reply."""
 
     begin: Failpoint
@@ -111,18 +111,18 @@ def failpoint(name: str, what: str) -> Failpoint:
     return FAILPOINTS[name]
 
 
-def durable_step(name: str, what: str) -> DurableStep:
+def durable_step(name: str, what: str) -> DurableStepFailpoints:
     """Create the three failpoints of a write."""
-    return DurableStep(
+    return DurableStepFailpoints(
         failpoint(f"{name}.begin", f"{what}: before anything is written"),
         failpoint(f"{name}.commit", f"{what}: written, but not durable yet"),
         failpoint(f"{name}.done", f"{what}: durable, but nobody was told yet"),
     )
 
 
-def remote_step(name: str, what: str) -> RemoteStep:
+def remote_step(name: str, what: str) -> RemoteStepFailpoints:
     """Create the two failpoints of a request."""
-    return RemoteStep(
+    return RemoteStepFailpoints(
         failpoint(f"{name}.begin", f"{what}: before the request"), failpoint(f"{name}.done", f"{what}: after the reply")
     )
 

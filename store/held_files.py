@@ -24,8 +24,8 @@ from shardkv.store.directory import (
     WRITER_CLAIM_OFFSET,
     chown_new_paths_like_parent,
     close_on_fork,
+    device_and_inode_at,
     end_ownership,
-    identity_at,
     is_any_replaced,
     lock_range,
     locked_by_others,
@@ -33,7 +33,7 @@ from shardkv.store.directory import (
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lock_file import is_mapped
 from shardkv.store.process_local import file_identity
-from shardkv.store.semaphores import HAS_SEMAPHORES, free_abandoned, remove_unused
+from shardkv.store.semaphores import HAS_SEMAPHORES, remove_unused, unlock_abandoned_semaphores
 
 Identity = tuple[int, int] | None
 """The device and the inode of a file; None if there is no file."""
@@ -58,9 +58,9 @@ class HeldFiles:
         _refuse_if_read_here(path)
         remove_unused(path)
         self._path = path
-        self.parent = identity_at(path.parent)
+        self.parent = device_and_inode_at(path.parent)
         """The device and inode of the directory that contained the database when it was opened."""
-        directory = identity_at(path)
+        directory = device_and_inode_at(path)
         self.data = _hold_open(path / DATA_FILE, 0, until)
         """A descriptor of data.mdb, for reading."""
         with chown_new_paths_like_parent(path / LOCK_FILE):
@@ -88,7 +88,7 @@ class HeldFiles:
         Only for the owner, before LMDB opens the files. Raises `OSError` or `CannotOpen`."""
         if HAS_SEMAPHORES:
             self._claim_exclusive()
-        return free_abandoned(self._lock)
+        return unlock_abandoned_semaphores(self._lock)
 
     def _claim_exclusive(self) -> None:
         """Keep other writers off both files, on macOS. owner.lock does not, because it may have been replaced."""
@@ -152,7 +152,7 @@ def writer_lock_file_status(path: Path) -> WriterLockFileStatus:
     """Return whether the writer of the database at `path` uses the current lock files, judging by the byte locks on
     data.mdb."""
     with suppress(OSError), (path / DATA_FILE).open("rb") as data:
-        byte = _claim_byte_offset(list(map(identity_at, database_paths(path))))
+        byte = _claim_byte_offset(list(map(device_and_inode_at, database_paths(path))))
         if _has_other_claim(data.fileno(), byte):
             return WriterLockFileStatus.OTHER
         if locked_by_others(data.fileno(), byte, 1):

@@ -21,7 +21,7 @@ from shardkv.store.engine import CannotOpen
 
 fork_inherited_env_paths: set[Path] = set()
 """The real paths of the LMDB environments that this process has inherited through a fork."""
-_patch_locks_by_pid: dict[int, threading.Lock] = {}
+_monkeypatch_mutex_by_pid: dict[int, threading.Lock] = {}
 
 
 def keep_env_from_being_freed(env: object, until: ExitStack) -> None:
@@ -54,7 +54,7 @@ def allow_reopen_after_fork(path: Path) -> Iterator[None]:
                 f"`lmdb._envid._file_key`: install lmdb 3.0.0, or fork before the first call ({error})"
             ) from error
         return
-    with _patch_locks_by_pid.setdefault(os.getpid(), threading.Lock()):
+    with _monkeypatch_mutex_by_pid.setdefault(os.getpid(), threading.Lock()):
         file_key = listing._file_key
 
         def key_in_this_process(file: str) -> object:

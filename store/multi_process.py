@@ -7,7 +7,7 @@
 * The first sharer chooses the size of the map for all, so no process outgrows the map of another.
 * owner.lock also holds what the sharers tell each other. It is never synced, and each first sharer empties it. Bytes 0
   to 19 are a process id for messages, JSON with the first sharer's choices follows, and the *scratch* space begins at
-  `_SCRATCH_OFFSET`.
+  `_OWNER_FILE_SCRATCH_OFFSET`.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ being reused."""
 LOCK_WAIT_POLL_S = 0.05
 """How often a process that waits for the write lock calls `keep_waiting`, to see whether it should give up."""
 
-_PID_FIELD_BYTES, _SCRATCH_OFFSET, _READER_SLOT_BYTES = 20, 512, 64
+_PID_FIELD_BYTES, _OWNER_FILE_SCRATCH_OFFSET, _READER_SLOT_BYTES = 20, 512, 64
 _CLOSED_OWNER_FILE_BYTES = 4096
 _REMOTE_FILE_SYSTEM_PREFIXES = (
     "nfs",
@@ -330,7 +330,7 @@ class MultiProcessEngine(LmdbEngine):
         by a concurrent write. Raises `StoreError`."""
         self._check()
         try:
-            return os.pread(self.owner, length, _SCRATCH_OFFSET + at)
+            return os.pread(self.owner, length, _OWNER_FILE_SCRATCH_OFFSET + at)
         except OSError as error:
             if error.errno is None:  # the `TimeoutError` of a signal handler
                 raise
@@ -343,7 +343,7 @@ class MultiProcessEngine(LmdbEngine):
         """
         try:
             while data:
-                written = os.pwrite(self.owner, data, _SCRATCH_OFFSET + at)
+                written = os.pwrite(self.owner, data, _OWNER_FILE_SCRATCH_OFFSET + at)
                 at, data = at + written, data[written:]
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -353,7 +353,7 @@ class MultiProcessEngine(LmdbEngine):
     def truncate_scratch(self, length: int) -> None:
         """Truncate the scratch space in owner.lock to `length` bytes. The caller holds the write lock. Raises
         `OSError`."""
-        os.ftruncate(self.owner, _SCRATCH_OFFSET + length)
+        os.ftruncate(self.owner, _OWNER_FILE_SCRATCH_OFFSET + length)
 
 
 def _reader_table_bytes(readers: int) -> int:
@@ -380,9 +380,11 @@ def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
     if is_first:
         os.ftruncate(owner, _PID_FIELD_BYTES)  # it keeps its first block, which a full disk would not give back
         choices = {"system": _boot_and_pid_namespace_id(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
-        os.pwrite(owner, json.dumps(choices).encode().ljust(_SCRATCH_OFFSET - _PID_FIELD_BYTES), _PID_FIELD_BYTES)
+        os.pwrite(
+            owner, json.dumps(choices).encode().ljust(_OWNER_FILE_SCRATCH_OFFSET - _PID_FIELD_BYTES), _PID_FIELD_BYTES
+        )
     try:
-        found = json.loads(os.pread(owner, _SCRATCH_OFFSET - _PID_FIELD_BYTES, _PID_FIELD_BYTES))
+        found = json.loads(os.pread(owner, _OWNER_FILE_SCRATCH_OFFSET - _PID_FIELD_BYTES, _PID_FIELD_BYTES))
         system, map_bytes = found["system"], int(found["map_bytes"])
     except (ValueError, KeyError, TypeError):
         raise CannotOpen(f"{path} has an unreadable owner.lock: close the store in all processes first") from None

@@ -16,7 +16,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shardkv.store.directory import DATA_FILE, LOCK_FILE, database_fingerprint, identity_at
+from shardkv.store.directory import DATA_FILE, LOCK_FILE, database_fingerprint, device_and_inode_at
 from shardkv.store.held_files import Identity, WriterLockFileStatus, writer_lock_file_status
 
 if TYPE_CHECKING:  # a command that leaves the reading to other processes starts faster without the engine
@@ -76,5 +76,5 @@ def _lock_file_lags(engine: LmdbEngine) -> bool:
 
 def _identity(file: Path) -> Identity:
     with suppress(OSError):
-        return identity_at(file)
+        return device_and_inode_at(file)
     return None

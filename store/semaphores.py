@@ -27,7 +27,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from shardkv.store.directory import LOCK_FILE, descriptor_of, identity_at, is_open_here
+from shardkv.store.directory import LOCK_FILE, descriptor_of, device_and_inode_at, is_open_here
 from shardkv.store.process_local import file_identity
 
 HAS_SEMAPHORES = sys.platform == "darwin"
@@ -69,7 +69,7 @@ def _remove_unused(lock_files: list[Path]) -> None:
     asked = set()
     for lock_file in lock_files:
         with suppress(OSError):
-            asked.add(identity_at(lock_file))
+            asked.add(device_and_inode_at(lock_file))
             _remove_if_unused(lock_file, b"")
     links = _list_lock_file_links()
     counts = Counter(status.st_ino for status in links.values())
@@ -79,7 +79,7 @@ def _remove_unused(lock_files: list[Path]) -> None:
             # No other lock file: a thread may be opening its database, and would lose its locks when we close the file.
             if status.st_nlink <= counts[status.st_ino] or (status.st_dev, status.st_ino) in asked:
                 _remove_if_unused(link, ending)
-            _drop_if_stale(link, ending)
+            _delete_link_if_stale(link, ending)
 
 
 def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
@@ -111,7 +111,7 @@ def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
             _load_libc().sem_unlink(name)
 
 
-def free_abandoned(lock_file: int) -> bool:
+def unlock_abandoned_semaphores(lock_file: int) -> bool:
     """Free the semaphores that a killed process has left taken. Return False if the lock file must be replaced.
 
     The caller must have excluded all other writers, and not have opened the database yet."""
@@ -235,7 +235,7 @@ def _list_lock_file_links() -> dict[Path, os.stat_result]:
     return found
 
 
-def _drop_if_stale(link: Path, ending: bytes) -> None:
+def _delete_link_if_stale(link: Path, ending: bytes) -> None:
     if not _existing_names(ending):
         # A process may have just made the same names again, and found this link. So free its name, and then look again.
         moved = link.rename(link.with_suffix(f".{os.getpid()}"))

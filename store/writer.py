@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import trio
 
 from shardkv.store.engine import Engine, StoreError, WriteTxn
-from shardkv.store.failpoints import UNNAMED_WRITE_STEP, DurableStep
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP, DurableStepFailpoints
 
 if TYPE_CHECKING:
     from shardkv.store.reserve import Reserve
@@ -91,7 +91,7 @@ class _Job(NamedTuple):
 
     work: Callable[[WriteTxn], Any]
     on_done: Callable[[Any], Any]
-    step: DurableStep
+    step: DurableStepFailpoints
     short: bool
 
 
@@ -170,7 +170,7 @@ class ThreadWriter:
         return 0 if self._reserve is None else self._lacks_bytes or self._reserve.missing_bytes()
 
     def submit(
-        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
+        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit`. After `close` the job is dropped too."""
         self._queue(_Job(job, on_done, step or UNNAMED_WRITE_STEP, short=False))
@@ -185,7 +185,7 @@ class ThreadWriter:
         self._jobs.put(job)
 
     def submit_inline(
-        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
+        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit_inline`."""
         if self._stall_s is None or self.commit_s > FAST_COMMIT_S or self._submitted:

@@ -10,7 +10,7 @@ A *host* is a name, either of a peer or of a client. A peer has an address, and 
 pair of hosts there is a port of its own, so the proxy always knows who talks to whom. `join` opens the ports through
 which one host reaches the others. It returns a dictionary from the real addresses to these ports. Give it to a peer as
 `[routes]` in its settings file, and to a client as `TcpRpcClient(routes=...)`. Everything else uses the real addresses.
-`behind_proxy` does all this for a `LocalCluster`.
+`put_cluster_behind_proxy` does all this for a `LocalCluster`.
 
 A *link* leads from one host to another, in one direction. It carries the requests and messages that its source sends,
 and also the source's replies to requests of the other host. Each link has its own `Conditions`. They can change at any
@@ -141,7 +141,7 @@ class ProxyLink:
             done += size
 
 
-class HandshakeFrameCounts:
+class HandshakeFramesPerSide:
     """How many frames each side of a connection sends before it is open: one, or two if the server asks for a proof."""
 
     def __init__(self) -> None:
@@ -162,7 +162,7 @@ class OneWayFrameFlow:
         link: ProxyLink,
         source: trio.abc.ReceiveStream,
         target: trio.abc.SendStream,
-        handshake: HandshakeFrameCounts | None = None,
+        handshake: HandshakeFramesPerSide | None = None,
         *,
         answers: bool = False,
     ) -> None:
@@ -170,7 +170,7 @@ class OneWayFrameFlow:
         caller."""
         self._link = link
         self._swallows = link.swallows
-        self._handshake = handshake or HandshakeFrameCounts()
+        self._handshake = handshake or HandshakeFramesPerSide()
         self._answers = answers
         self._source = source
         self._target = target
@@ -431,7 +431,7 @@ async def _dial(address: str) -> trio.SocketStream | None:
 async def _relay_frames(there: ProxyLink, back: ProxyLink, near: trio.SocketStream, far: trio.SocketStream) -> None:
     """Carry frames both ways until one side ends the connection and the other one can notice it."""
     async with trio.open_nursery() as nursery:
-        handshake = HandshakeFrameCounts()
+        handshake = HandshakeFramesPerSide()
 
         async def flow(link: ProxyLink, other: ProxyLink, source: trio.SocketStream, target: trio.SocketStream) -> None:
             try:
@@ -464,7 +464,9 @@ async def _relay_bytes(there: ProxyLink, back: ProxyLink, near: trio.SocketStrea
 
 
 @asynccontextmanager
-async def behind_proxy(cluster: LocalCluster, layout: Layout, rng: Random | None = None) -> AsyncIterator[Proxy]:
+async def put_cluster_behind_proxy(
+    cluster: LocalCluster, layout: Layout, rng: Random | None = None
+) -> AsyncIterator[Proxy]:
     """Put the peers of a cluster behind a proxy, in which each peer is a host with the peer's name. The cluster is
     created if it is new. Peers that are started inside the block use the proxy. A client needs a name of its own:
 

@@ -21,7 +21,7 @@ Exit codes: 0 the peer ended normally; 1 a bug, with a traceback; 2 the call or 
 cannot be used, for example because it is missing, damaged or from another peer; 4 the peer cannot listen on its
 address.
 
-`_start` has the steps from a directory to a serving peer.
+`_open_and_run_peer` has the steps from a directory to a serving peer.
 
 **The rule**: this module imports as little as possible, for that decides how soon a peer is back after a crash. It
 uses no command line library.
@@ -290,7 +290,7 @@ def _serve(
     host: PeerRunAndCreateFactory,
     warnings: list[str],
 ) -> int:
-    """Prepare the process, run the peer (`_start`), and turn its errors into an exit code."""
+    """Prepare the process, run the peer (`_open_and_run_peer`), and turn its errors into an exit code."""
     import trio
 
     run, create = host(settings)
@@ -320,7 +320,7 @@ def _serve(
     try:
         if new and file is not None:
             _create_first_disk(settings, create)
-        trio.run(_run_until_signal, partial(_start, run, file), settings, report)
+        trio.run(_run_until_signal, partial(_open_and_run_peer, run, file), settings, report)
     except* StoreError as group:
         code = report.fail(f"{settings.name}: {flatten_exception_group(group)[0]}", EXIT_STORAGE_ERROR)
     except* OSError as group:
@@ -331,7 +331,7 @@ def _serve(
     return code
 
 
-async def _start(
+async def _open_and_run_peer(
     run: RunPeer, file: Path | None, settings: PeerSettings, *, on_event: EventWriter, stop: trio.Event
 ) -> None:
     """Take a peer from its directory to serving, and serve until `stop` is set. `file` has its settings, unless they
@@ -397,11 +397,11 @@ def _require_nonempty_data_directory(settings: PeerSettings, file: Path) -> None
 
 def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], None]) -> None:
     """Carry out `--new`. Raises `CannotOpen` if the directory has the data of this peer or of another one."""
-    from shardkv.tools.cluster.files.peer_directory import refuse_existing, refuse_foreign
+    from shardkv.tools.cluster.files.peer_directory import refuse_foreign, refuse_new_peer_with_data
 
     with chown_new_paths_like_parent(*reversed(settings.directory.parents)):
         settings.directory.parent.mkdir(parents=True, exist_ok=True)
-    refuse_existing(settings)
+    refuse_new_peer_with_data(settings)
     refuse_foreign(settings)
     create(settings)
 
@@ -441,10 +441,10 @@ def _create_directory(create: Callable[..., None], settings: PeerSettings) -> No
     import trio
 
     from shardkv.peer.members import request_first_disk_admission
-    from shardkv.tools.cluster.files.peer_directory import refuse_existing, set_aside
+    from shardkv.tools.cluster.files.peer_directory import refuse_new_peer_with_data, set_aside
 
     admitted, at = trio.run(request_first_disk_admission, settings)
-    refuse_existing(settings)
+    refuse_new_peer_with_data(settings)
     set_aside(settings.directory)  # a crash may have left a state/ of an earlier incarnation
     create(admitted, recover_to=at)
 

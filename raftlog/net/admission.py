@@ -17,7 +17,7 @@ from shardkv.raftlog.net.frames import Hello
 from shardkv.raftlog.net.server_limits import ServerLimits
 
 
-def _client_key(hello: Hello) -> tuple[bytes, int | None, bytes]:
+def _client_identity(hello: Hello) -> tuple[bytes, int | None, bytes]:
     return hello.token, hello.gid, hello.client
 
 
@@ -35,7 +35,9 @@ class Admission:
         reason for refusing it."""
         while True:
             reason, rivals = self._limit_reached(hello, role)
-            if not reason or (hello.client and any(_client_key(one.hello) == _client_key(hello) for one in rivals)):
+            if not reason or (
+                hello.client and any(_client_identity(one.hello) == _client_identity(hello) for one in rivals)
+            ):
                 return reason
             if (spare := _idlest_spare_connection(rivals)) is None:
                 self._refused[hello.token] = hello, role
@@ -80,6 +82,6 @@ class Admission:
 
 def _idlest_spare_connection(connections: list[ClientConnection]) -> ClientConnection | None:
     """Return the spare connection that has been idle for the longest time."""
-    counts = Counter(_client_key(one.hello) for one in connections if one.hello.client)
-    idle = (one for one in connections if counts[_client_key(one.hello)] > 1 and one.is_idle)
+    counts = Counter(_client_identity(one.hello) for one in connections if one.hello.client)
+    idle = (one for one in connections if counts[_client_identity(one.hello)] > 1 and one.is_idle)
     return min(idle, key=lambda one: one.heard_at, default=None)

@@ -30,7 +30,7 @@ connection."""
 TRANSFER_KEEPALIVE_GAP_S = 0.05
 """The minimum time between two `KEEPALIVE_TRANSFERRING` keepalives. A frame that arrives within this time causes
 none."""
-KEEPALIVE_TIMEOUT_MESSAGE = f"no sign of life for {MAX_MISSED_KEEPALIVES * KEEPALIVE_INTERVAL_S:g} s"
+KEEPALIVE_TIMEOUT_ERROR_TEXT = f"no sign of life for {MAX_MISSED_KEEPALIVES * KEEPALIVE_INTERVAL_S:g} s"
 
 
 class SlowArrivalTimer:

@@ -46,7 +46,7 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
     encode_request,
 )
-from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, ServerSilenceDetector
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_ERROR_TEXT, ServerSilenceDetector
 from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
     LINK_FAULT_RULES,
@@ -296,7 +296,7 @@ class _Connection:
     async def close_if_silent(self) -> None:
         """Close the connection when a server that agreed to send keepalives stops sending them."""
         await self.silence.wait(lambda: self.calls)
-        self.close(KEEPALIVE_TIMEOUT_MESSAGE)
+        self.close(KEEPALIVE_TIMEOUT_ERROR_TEXT)
         self.scope.cancel()
 
     def parse_replies(self, data: bytes, now: float) -> list[tuple[int, Any]]:

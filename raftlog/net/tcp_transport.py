@@ -35,7 +35,7 @@ from shardkv.raftlog.net.frames import (
     decode_replies,
     encode_message_bytes,
 )
-from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, KEEPALIVE_TRANSFERRING, ServerSilenceDetector
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_ERROR_TEXT, KEEPALIVE_TRANSFERRING, ServerSilenceDetector
 from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
     LINK_FAULT_RULES,
@@ -267,7 +267,7 @@ class TcpTransport:
             nursery.start_soon(write)
             nursery.start_soon(self._read_keepalives, peer, link, stream, nursery.cancel_scope)
             await (silence.wait() if welcome.signs else trio.sleep_forever())
-            self._problem_limiter(f"peer {peer} at {where} is dialled again: {KEEPALIVE_TIMEOUT_MESSAGE}")
+            self._problem_limiter(f"peer {peer} at {where} is dialled again: {KEEPALIVE_TIMEOUT_ERROR_TEXT}")
             is_silent, link.redials = True, 0  # the peer may be alive, so this is no reason for a fast fail-over
             nursery.cancel_scope.cancel()
         return not is_silent and not is_cut(link.address)

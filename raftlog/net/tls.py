@@ -238,7 +238,7 @@ class Certificate:
         try:
             # Only a handshake can tell: what has expired may be an old authority that nobody needs.
             if self.problem or served.expires_s <= time.time():
-                _presented_certificate(caller, served.context)
+                _certificate_from_trial_handshake(caller, served.context)
         except ssl.SSLError as error:
             return f"its certificate is not accepted: {_rejection_reason(error)}"
         return ""
@@ -251,7 +251,7 @@ class Certificate:
 
 
 def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedCertificate:
-    chain = _read_authority(cert)  # only to count and list its certificates
+    chain = _context_trusting_ca(cert)  # only to count and list its certificates
     _pem_text(key or cert)  # the errors of OpenSSL do not name the file
     context = _new_context(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # they would be written between our own bytes
@@ -259,9 +259,9 @@ def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedC
         context.load_cert_chain(cert, key, password="")  # without a password, OpenSSL may ask for one at the terminal
     except ssl.SSLError as error:
         raise ValueError(_why_unusable(cert, key or cert, chain.cert_store_stats()["x509"], error)) from error
-    caller = _read_authority(ca)
+    caller = _context_trusting_ca(ca)
     try:
-        own = _presented_certificate(caller, context)
+        own = _certificate_from_trial_handshake(caller, context)
     except ssl.SSLError as error:
         raise ValueError(
             f"{cert} is not accepted: {_rejection_reason(error)}{_skipped_pem_block_hint(cert, ca)}"
@@ -352,7 +352,7 @@ def _split_der(der: bytes) -> list[bytes]:
     return found
 
 
-def _presented_certificate(caller: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
+def _certificate_from_trial_handshake(caller: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
     """Return the certificate that the caller gets in a handshake, in DER. Raises `ssl.SSLError`."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     calling = caller.wrap_bio(back, there)
@@ -369,7 +369,7 @@ def _new_context(protocol: int) -> ssl.SSLContext:
     return context
 
 
-def _read_authority(ca: Path | None) -> ssl.SSLContext:
+def _context_trusting_ca(ca: Path | None) -> ssl.SSLContext:
     context = _new_context(ssl.PROTOCOL_TLS_CLIENT)
     if ca is None:
         context.verify_mode = ssl.CERT_NONE  # the proofs of the token cover the certificate
@@ -391,7 +391,7 @@ def _read_authority(ca: Path | None) -> ssl.SSLContext:
 
 @cache
 def _reloading_ca_context(ca: Path | None) -> _ReloadingFiles[ssl.SSLContext]:
-    return _ReloadingFiles([] if ca is None else [ca], partial(_read_authority, ca))
+    return _ReloadingFiles([] if ca is None else [ca], partial(_context_trusting_ca, ca))
 
 
 def caller_context(ca: Path | None) -> ssl.SSLContext:

@@ -40,11 +40,11 @@ from shardkv.txn import TxnResult
 from shardkv.wire.arguments import (
     VERSION_IS_NOT_TTL_HINT,
     build_transact_command,
+    checked_expected_version,
     checked_row_limit,
     key_bytes,
     ttl_ms,
     value_bytes,
-    version_number,
 )
 from shardkv.wire.protocol import Check, Delete, DeleteStep, GetStep, Method, Put, SetStep, Step, Transact
 from shardkv.wire.replies import KeyRead, Row, StepResult, TxnOutcome, Versioned, as_number, as_read, ttl_ms_of
@@ -142,7 +142,7 @@ class Client(ClientCore):
         Raises `VersionMismatch` or `NoKey` if the key has another version or is missing, `Unavailable` if nothing was
         written, and `Maybe` if the outcome is unknown.
         """
-        command = Put(key_bytes(key), value_bytes(value), version_number(version))
+        command = Put(key_bytes(key), value_bytes(value), checked_expected_version(version))
         try:
             if ttl is None and lock is None:
                 return await self._run_write(command, deadline_s)
@@ -171,7 +171,7 @@ class Client(ClientCore):
         """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
         again, it gets a greater version. A missing key raises `NoKey`; with `missing_ok` the result is 0 instead. For
         `lock` and the other errors see `put`."""
-        command = Delete(key_bytes(key), version_number(version))
+        command = Delete(key_bytes(key), checked_expected_version(version))
         try:
             if lock is None:
                 return await self._run_write(command, deadline_s)

@@ -155,9 +155,9 @@ WARN_AFTER_WAIT_S = 5.0
 MIN_WARNING_INTERVAL_S = 60.0
 """The least time between two warnings of a client."""
 
-task_retries_forever = ContextVar("repeats_calls", default=False)
+task_retries_forever = ContextVar("task_retries_forever", default=False)
 """True in a task that retries its calls forever, even though each call has a deadline."""
-initial_backoff_s = ContextVar("first_pause_s", default=BACKOFF_RANGE_S[0])
+initial_backoff_s = ContextVar("initial_backoff_s", default=BACKOFF_RANGE_S[0])
 """The first backoff pause of a task's calls. A task that is in no hurry sets a longer one, to spare a group during its
 election."""
 

@@ -25,7 +25,7 @@ from shardkv.embedded.forks import delay_forks
 from shardkv.embedded.kvsrv_direct import DatabaseState
 from shardkv.embedded.kvsrv_shared import SharedDatabaseState
 from shardkv.errors import Unavailable
-from shardkv.store.directory import identity_at
+from shardkv.store.directory import device_and_inode_at
 from shardkv.store.multi_process import LOCK_WAIT_POLL_S, MultiProcessEngine, write_lock
 from shardkv.store.process_local import ProcessLocal
 
@@ -81,7 +81,7 @@ class Database:
         seen = directory.st_dev, directory.st_ino, directory.st_ctime_ns
         if seen != self._seen:
             is_old = time.time_ns() - directory.st_ctime_ns > _CTIME_GRANULARITY_NS
-            if identity_at(self.files.places[1]) != self.files.identities[1]:
+            if device_and_inode_at(self.files.places[1]) != self.files.identities[1]:
                 return True
             self._seen = seen if is_old else None
         return False
@@ -118,7 +118,7 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
     with as_client_errors(), ExitStack() as turn:
         with delay_forks():
             create_if_missing(folder)
-        identity = identity_at(folder / STATE_DIR_NAME)
+        identity = device_and_inode_at(folder / STATE_DIR_NAME)
         with _registry().lock:
             opening = _registry().opening.setdefault(identity, threading.Lock())
         while not opening.acquire(timeout=LOCK_WAIT_POLL_S):  # another thread is opening this store

@@ -28,7 +28,7 @@ from shardkv.raftlog.group_clock import (
 )
 from shardkv.raftlog.machine import Alarm, AppliedAt, plain
 from shardkv.raftlog.storage import read_group_and_wall_time, write_group_and_wall_time
-from shardkv.store.caller_commits import LMDB_IS_C_EXTENSION, SharedEngine
+from shardkv.store.caller_commits import LMDB_IS_C_EXTENSION, ThreadSharedEngine
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import Reserve, reserve_bytes_when_closed
@@ -92,7 +92,7 @@ class DatabaseState:
         """For the two clocks see `GroupClock`."""
         self.engine = engine
         engine.closed_spare_bytes = partial(reserve_bytes_when_closed, DISK_RESERVE_BYTES)
-        self.turns = SharedEngine(engine, CLOSE_TIMEOUT_S)
+        self.turns = ThreadSharedEngine(engine, CLOSE_TIMEOUT_S)
         self.writable: Engine = self.turns
         """The engine for any number of writer threads."""
         self.wall_ms, self.now = wall_ms, now

@@ -48,7 +48,7 @@ from shardkv.machine.shards import (
     arrival_config_num,
     compare_config_nums,
     copy_restart_count,
-    incarnation_of,
+    incarnation_for_copy,
     recorded_shards,
     shard_key_prefix,
 )
@@ -201,7 +201,7 @@ class GroupMachine(VersionedMachine):
             # shard. The second `match` then does the command on that copy.
             case Action.STAGE | Action.INSTALL_ANEW:
                 self._ensure_format(txn)
-                record = self._stage_anew(txn, shard, record, incarnation_of(command.num), command.num)
+                record = self._stage_anew(txn, shard, record, incarnation_for_copy(command.num), command.num)
             case Action.DELETE:
                 # Only a revoke gets here for a served shard. It is meant for the target's copy, but a source that was
                 # told to keep the shard serves it under the same number.
@@ -253,7 +253,7 @@ class GroupMachine(VersionedMachine):
         elif command.level >= features.TIME_IN_FREEZE_REPLY:  # only the reply: nothing changes
             # The target's time goes on from the summary's. With that of the first freeze, keys would expire late.
             record = _with_current_time(record, now_ms)
-        return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
+        return [int(Code.OK), pack_summary(summarize_shard(txn, shard, record))]
 
     def _keep_shard(self, txn: WriteTxn, shard: int, record: ShardRecord, num: int) -> None:
         self.notes.shards.pop(shard, None)
@@ -328,13 +328,13 @@ class GroupMachine(VersionedMachine):
         # No page carries these counters, so they are adopted, not compared.
         record = record._replace(changes=wanted.changes, removed=wanted.removed, time_ms=wanted.time_ms)
         record = record._replace(floor=wanted.floor)
-        staged = summary_of(txn, shard, record)._replace(tick=wanted.tick, horizon=wanted.horizon)
+        staged = summarize_shard(txn, shard, record)._replace(tick=wanted.tick, horizon=wanted.horizon)
         if staged != wanted:
             # Drop the wrong copy, so that the controller can make a new one.
             restarts = copy_restart_count(record) + 1
             # When the change has used up its incarnations, the copy stays, and is never served.
             if restarts <= MAX_COPY_RESTARTS:
-                self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
+                self._stage_anew(txn, shard, record, incarnation_for_copy(record.num, restarts), record.num)
             return copy_mismatch_reply(shard, staged, wanted)
         scope = shard_key_prefix(shard, record)
         sessions.finish_import(txn, scope, wanted.tick, wanted.horizon)
@@ -367,7 +367,7 @@ class GroupMachine(VersionedMachine):
                 Code.REFUSED, f"shard {shard} is {record.state.name.lower()} at num {num}: nothing to hand over"
             )
         page = read_page(txn, shard_key_prefix(shard, record), after, max_bytes)
-        return read_shard_page_reply(summary_of(txn, shard, record), page, after)
+        return read_shard_page_reply(summarize_shard(txn, shard, record), page, after)
 
     def read_live(
         self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
@@ -379,7 +379,7 @@ class GroupMachine(VersionedMachine):
         action = TRANSITION_TABLE[record.state, Event.FREEZE, compare_config_nums(num, record.num)]
         if refusal := _refusal(action, "copy", shard, num, record):
             return refusal
-        end = summary_of(txn, shard, record).last if record.state is State.FROZEN else None
+        end = summarize_shard(txn, shard, record).last if record.state is State.FROZEN else None
         return answer_read_live(
             txn, self.notes.for_shard(shard, shard_key_prefix(shard, record)), end, after, max_bytes, rows_first
         )
@@ -458,7 +458,7 @@ def stored_epoch(txn: ReadTxn) -> int:
         raise CorruptRecord(GROUP_TABLE, _EPOCH_KEY, str(problem)) from problem
 
 
-def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
+def summarize_shard(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
     """Summarize the contents of a shard, or of its unfinished copy."""
     scope = shard_key_prefix(shard, record)
     counters = sessions.counters(txn, scope)

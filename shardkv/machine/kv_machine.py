@@ -46,7 +46,6 @@ from shardkv.wire.protocol import (
     DeleteShard,
     Expire,
     Freeze,
-    Handover,
     Identify,
     Install,
     InstallChunk,
@@ -60,6 +59,7 @@ from shardkv.wire.protocol import (
     Put,
     RaiseFloor,
     Revoke,
+    ShardHandoverCommand,
     Tag,
     Transact,
     decode_command,
@@ -93,7 +93,7 @@ OLD_EPOCH_REASON = "the controllers were rebuilt, and these are older ones: stop
 
 _SERVING_OR_FROZEN = (State.SERVING, State.FROZEN)
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
-_SENDER_CONTROLLERS = ProposerKind.CONTROLLERS
+_PROPOSER_KIND_CONTROLLERS = ProposerKind.CONTROLLERS
 _EXPIRE_COMMAND = encode_command(Expire())
 _LIGHT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.light)
 _SESSION_REFUSAL_TEXTS = {
@@ -129,9 +129,9 @@ def _command_too_new_reason(data: bytes, command: Command | CodecError, level: i
     kind = COMMANDS[type(command)]
     # The controllers may wrap a command in an epoch and an identity. An older program fails at the wrapper's tag. No
     # other sender's command decodes with a wrapper, so testing the sender only saves parsing it again.
-    if level < features.CONTROLLER_REBUILDS and kind.sender is _SENDER_CONTROLLERS and split_epoch(data)[0]:
+    if level < features.CONTROLLER_REBUILDS and kind.sender is _PROPOSER_KIND_CONTROLLERS and split_epoch(data)[0]:
         return f"unknown command {int(Tag.IN_EPOCH)}"
-    if level < features.GROUP_IDENTITIES and kind.sender is _SENDER_CONTROLLERS and target_identity(data):
+    if level < features.GROUP_IDENTITIES and kind.sender is _PROPOSER_KIND_CONTROLLERS and target_identity(data):
         return f"unknown command {int(Tag.FOR_GROUP)}"
     if level < kind.since:
         return f"unknown command {int(kind.code)}"
@@ -305,7 +305,7 @@ class VersionedMachine:
 
     def _apply_internal(self, txn: WriteTxn, command: ShardMoveCommand | Expire | RaiseFloor, at: AppliedAt) -> bytes:
         """Apply a command that no client sends."""
-        if isinstance(command, Handover) and command.level != at.level:
+        if isinstance(command, ShardHandoverCommand) and command.level != at.level:
             # A command that hands a shard over names the level that both groups must have. An upgrade may have missed
             # this group. After this reply, the controller raises its level and tries again.
             why = f"this group is at level {at.level} and the move at level {command.level}: no shard moves between levels"

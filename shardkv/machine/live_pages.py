@@ -24,7 +24,7 @@ from shardkv.machine.pages import (
     SMALLEST_ENCODED_ROW,
     CheckedPage,
     Page,
-    check_entry,
+    check_entry_belongs_to_shard,
     checked_page,
     read_page,
 )
@@ -127,7 +127,7 @@ def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, byte
     for position, payload in patches:
         if position > after:
             raise CodecError(f"a patch for a key that was not copied: {position!r:.60}")
-        check_entry(position, payload or SMALLEST_ENCODED_ROW, chunk.shard, shards)
+        check_entry_belongs_to_shard(position, payload or SMALLEST_ENCODED_ROW, chunk.shard, shards)
     return [(position[1:], payload) for position, payload in patches], page
 
 

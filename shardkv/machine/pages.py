@@ -36,7 +36,7 @@ from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_SHARD_CHUNK_BYTES, MAX_VALUE_BYTES
-from shardkv.wire.shard_copy import Summary, pack_summary, split_entries
+from shardkv.wire.shard_copy import Summary, decode_positions_and_payloads, pack_summary
 
 ROW_POSITION_PREFIX = b"\0"
 """The prefix that turns a row's key into its position in a page."""
@@ -133,12 +133,12 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
     """Decode a page. Raises `CodecError` unless all entries follow position `after` in order, and can belong to
     `shard`, one of `shards`. The error names the first bad entry. Its text is stored as a reply in logs and sessions,
     so it must not change."""
-    positions, payloads = split_entries(entries)
+    positions, payloads = decode_positions_and_payloads(entries)
     count = bisect_left(positions, SESSION_POSITION_PREFIX)
     rows = Rows([position[1:] for position in positions[:count]], payloads[:count])
     known = count if _all_valid(rows, shard, shards) else 0
     for position, payload in zip(positions[known:], payloads[known:], strict=True):
-        check_entry(position, payload, shard, shards)
+        check_entry_belongs_to_shard(position, payload, shard, shards)
     if positions and positions[0] <= after:
         raise CodecError("the entries of a chunk do not follow its position")
     session_entries = [
@@ -148,7 +148,7 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
 
 
 def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
-    """Check all rows at once. Return True only if `check_entry` would accept each."""
+    """Check all rows at once. Return True only if `check_entry_belongs_to_shard` would accept each."""
     keys, payloads = rows
     if not keys:
         return True
@@ -163,7 +163,7 @@ def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
     )
 
 
-def check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> None:
+def check_entry_belongs_to_shard(position: bytes, payload: bytes, shard: int, shards: int) -> None:
     """Raise `CodecError` unless the entry can belong to `shard`, one of `shards`."""
     kind, name = position[:1], position[1:]
     if kind == ROW_POSITION_PREFIX and len(name) <= MAX_KEY_BYTES:

@@ -55,7 +55,7 @@ _RECORD_HEADER_STRUCT = Struct(">Q QQQ 16s QQQ q")
 _VERSION_FLOOR_STRUCT = Struct(">Q")
 _SHARD_KEY_PREFIX_STRUCT = Struct(">HQ")
 _STATE_SHIFT = 48
-_VERSION_SHIFT = 56
+_RECORD_VERSION_SHIFT = 56
 _CONFIG_NUM_MASK = (1 << 48) - 1
 _INCARNATIONS_PER_CONFIG = 1 << 16
 
@@ -244,7 +244,7 @@ class ShardRecord(NamedTuple):
     the number of the last change that removed a key. Both skip ahead, as if a key had been removed, when a frozen
     shard's move is cancelled or its floor is raised. `time_ms` is the latest time by which keys of this shard have
     expired. `floor` is 0 unless the shard was restored from an old copy: each write then gets a version above the floor
-    (`shardkv.wire.shard_copy.with_floor`).
+    (`shardkv.wire.shard_copy.restored_summary_with_floor`).
 
     The shard's time is the group's time plus `ahead_ms`, which may be negative. When a shard moves, its time runs on
     from where it was, whatever the time of the other group is. So nothing expires early.
@@ -284,7 +284,7 @@ def shard_key_prefix(shard: int, record: ShardRecord) -> bytes:
     return _SHARD_KEY_PREFIX_STRUCT.pack(shard, record.incarnation)
 
 
-def incarnation_of(num: int, restarts: int = 0) -> int:
+def incarnation_for_copy(num: int, restarts: int = 0) -> int:
     """Return the incarnation of a copy for configuration `num` that has started again `restarts` times."""
     assert 0 <= restarts < _INCARNATIONS_PER_CONFIG, f"the copy of change {num} was started again {restarts} times"
     return num * _INCARNATIONS_PER_CONFIG + restarts
@@ -304,7 +304,7 @@ def encode_record(record: ShardRecord) -> bytes:
     """Return the bytes in which a shard's record is stored on disk."""
     state, num, incarnation, rows, size, total, gid, addresses, position, *counts, floor = record
     head = _RECORD_HEADER_STRUCT.pack(
-        (RECORD_VERSION_WITH_FLOOR if floor else RECORD_VERSION) << _VERSION_SHIFT | state << _STATE_SHIFT | num,
+        (RECORD_VERSION_WITH_FLOOR if floor else RECORD_VERSION) << _RECORD_VERSION_SHIFT | state << _STATE_SHIFT | num,
         incarnation,
         rows,
         size,
@@ -324,7 +324,7 @@ def decode_record(shard: int, payload: bytes) -> ShardRecord:
     try:
         first, incarnation, rows, size, digest, *counts = _RECORD_HEADER_STRUCT.unpack_from(payload)
         changes, removed, time_ms, ahead_ms = counts
-        version = first >> _VERSION_SHIFT
+        version = first >> _RECORD_VERSION_SHIFT
         if version not in (RECORD_VERSION, RECORD_VERSION_WITH_FLOOR):
             raise FormatMismatch(
                 f"shard {shard} has a record of version {version}; this is version {RECORD_VERSION_WITH_FLOOR}"

@@ -505,7 +505,7 @@ class _Transaction:
                 contents.changed(key)
 
 
-def _put_all(txn: WriteTxn, contents: PendingShardCounts, steps: Sequence[Step]) -> list[int] | None:
+def _apply_put_only_steps(txn: WriteTxn, contents: PendingShardCounts, steps: Sequence[Step]) -> list[int] | None:
     """Do steps that only store values, as those of `put_many` do, in a third of the time of `_Transaction`.
 
     Returns the new versions. Returns None, and changes nothing, if there is another kind of step, a key comes twice or
@@ -550,7 +550,7 @@ def _put_all(txn: WriteTxn, contents: PendingShardCounts, steps: Sequence[Step])
 def transact(txn: WriteTxn, contents: PendingShardCounts, command: Transact, now_ms: int) -> list[Any]:
     """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible,
     the reply is an error with a reason (`shardkv.machine.reasons`), and nothing has changed."""
-    if not command.checks and (versions := _put_all(txn, contents, command.steps)):
+    if not command.checks and (versions := _apply_put_only_steps(txn, contents, command.steps)):
         return [_OK, [True, *versions]]
     work = _Transaction(txn, contents, now_ms)
     try:

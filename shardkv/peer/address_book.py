@@ -44,7 +44,7 @@ class AddressBook:
         self.peers = {peer: address_text(address) for peer, address in settings.peers.items()}
         """The addresses of the group's peers, by number."""
         self.controllers = settings.controllers
-        """The controllers' addresses. A controller uses `MemberWatch.controllers` instead."""
+        """The controllers' addresses. A controller uses `AddressBookMembershipSync.controllers` instead."""
         with suppress(OSError, CodecError):  # all of it can be learned again
             self._load(loads_stored(self._file.read_bytes()))
 
@@ -81,7 +81,7 @@ class AddressBook:
             beside.replace(self._file)
 
 
-class MemberWatch:
+class AddressBookMembershipSync:
     """The task that keeps a Raft peer's address book and connections in line with its group's membership.
 
     `hears(peer)` says whether that peer has a connection to this one.

@@ -34,7 +34,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
 from shardkv.peer.standing import ControllerCheckIn, StoredEpochAndShardUse, refuse_if_retired
 from shardkv.peer.status import HostStatus
-from shardkv.peer.tokens import TokenWatch
+from shardkv.peer.tokens import TokenListRefresher
 from shardkv.raftlog.net.access import AcceptedTokens
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.server_limits import ServerLimits
@@ -119,7 +119,7 @@ class _Host:
         if few_files:
             replica.trouble(few_files)
         self._views = DiskViews(settings.view_command, settings.directory)
-        self._tokens: TokenWatch | None = None
+        self._tokens: TokenListRefresher | None = None
         self._change_authors = self._make_change_authors(replica)
         self._free_bytes: int | None = None
         self._had_lost_locks = False
@@ -169,7 +169,7 @@ class _Host:
             standing = ControllerCheckIn(
                 replica.to_controllers, settings.gid, me, self._read_own_past, settings.directory
             )
-            self._tokens = TokenWatch(
+            self._tokens = TokenListRefresher(
                 self._access or AcceptedTokens({}), standing, settings.directory, self._port.check_tokens
             )
             replica.store_tokens = self._tokens.store_again

@@ -27,8 +27,8 @@ MAX_HTTP_CONNECTIONS = 16
 SHARDS_COUNTED_PER_YIELD = 32
 """How many shards are counted before other tasks may run."""
 PLAIN_TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
-OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
-PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+OPEN_METRICS_CONTENT_TYPE = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 LEADER_REPORTED_PROBLEMS = (Problem.BEHIND, Problem.CUT_OFF, Problem.DIVERGED, Problem.RECOVERING)
 
 Sample = tuple[Mapping[str, Any], float]
@@ -129,10 +129,12 @@ def _own_problem(status: BriefStatus) -> Problem | None:
     return None
 
 
-def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int, kind: str = OPEN_METRICS) -> str:
-    """Format the status of a peer as `OPEN_METRICS` or `PROMETHEUS_TEXT`. `shards` has the number of its shards in each
-    state. The samples are the same in both. Prometheus' format gives a family the same name as its samples, and lacks
-    the metric type `info`."""
+def metrics_text(
+    status: BriefStatus, shards: Mapping[str, int], keys: int, kind: str = OPEN_METRICS_CONTENT_TYPE
+) -> str:
+    """Format the status of a peer as `OPEN_METRICS_CONTENT_TYPE` or `PROMETHEUS_CONTENT_TYPE`. `shards` has the number
+    of its shards in each state. The samples are the same in both. Prometheus' format gives a family the same name as
+    its samples, and lacks the metric type `info`."""
     return _format_families(_metric_families(status, shards, keys), kind)
 
 
@@ -140,13 +142,13 @@ def _format_families(families: Iterable[MetricFamily], kind: str) -> str:
     lines = []
     for family, of_type, about, samples in families:
         name = family + {"counter": "_total", "info": "_info"}.get(of_type, "")
-        if kind == PROMETHEUS_TEXT:
+        if kind == PROMETHEUS_CONTENT_TYPE:
             family, of_type = name, "gauge" if of_type == "info" else of_type
         lines += [f"# TYPE {family} {of_type}", f"# HELP {family} {about}"]
         for labels, value in samples:
             inside = ",".join(f'{key}="{text}"' for key, text in labels.items())
             lines.append(f"{name}{{{inside}}} {float(value):.17g}" if inside else f"{name} {float(value):.17g}")
-    return "\n".join([*lines, "# EOF\n" if kind == OPEN_METRICS else ""])
+    return "\n".join([*lines, "# EOF\n" if kind == OPEN_METRICS_CONTENT_TYPE else ""])
 
 
 def negotiate_format(head: bytes) -> str:
@@ -158,7 +160,11 @@ def negotiate_format(head: bytes) -> str:
             with suppress(KeyError, ValueError):
                 weight = next((float(text[2:]) for text in parameters if text.startswith("q=")), 1.0)
                 weights[media] = max(weights[media], weight)
-    return PROMETHEUS_TEXT if weights["text/plain"] > weights["application/openmetrics-text"] else OPEN_METRICS
+    return (
+        PROMETHEUS_CONTENT_TYPE
+        if weights["text/plain"] > weights["application/openmetrics-text"]
+        else OPEN_METRICS_CONTENT_TYPE
+    )
 
 
 def not_ready_reason(status: BriefStatus) -> str:

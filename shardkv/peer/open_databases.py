@@ -18,9 +18,9 @@ from shardkv.peer.disk import PeerEngine
 from shardkv.peer.leftovers import list_leftovers
 from shardkv.peer.rescue_marker import fingerprint, write_marker
 from shardkv.places import RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX
-from shardkv.store.directory import identity_at, sync_directory
+from shardkv.store.directory import device_and_inode_at, sync_directory
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.rescue import check_copy_intact, copy_databases
+from shardkv.store.rescue import check_copy_not_replaced, copy_databases
 
 
 class OpenDatabases:
@@ -59,15 +59,15 @@ class OpenDatabases:
         written = await trio.to_thread.run_sync(
             copy_databases, self._engines, unfinished, target, abandon_on_cancel=True
         )
-        check_copy_intact(written)
+        check_copy_not_replaced(written)
         # If a step in here fails, the data is safe, and trying again would make a second copy.
         with suppress(OSError):
             self._remove_copies_before(target)
             # If the whole directory was swapped or unmounted, the real one may return, and the peer would have two
             # disks.
-            if all(engine.files.parent == identity_at(self.directory) for engine in self._engines):
+            if all(engine.files.parent == device_and_inode_at(self.directory) for engine in self._engines):
                 write_marker(target, sources)
-        check_copy_intact(written)  # the syncs have taken time, and the caller is about to close the originals
+        check_copy_not_replaced(written)  # the syncs have taken time, and the caller is about to close the originals
         return target
 
     def _remove_copies_before(self, target: Path) -> None:

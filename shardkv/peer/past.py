@@ -122,10 +122,10 @@ class UndoLogWriter:
             if size >= TARGET_FRAME_BYTES or len(packed) >= MAX_FRAME_ITEMS or entry is entries[-1]:
                 yield frame(FrameKind.ENTRIES, packed)
                 packed, size = [], 0
-        yield from _old_rows(txn, "meta", [b"applied", b"time"])
+        yield from _old_row_frames_from_disk(txn, "meta", [b"applied", b"time"])
         for table, layer in changes.items():
             unknown = sorted(filterfalse(layer.old.__contains__, layer.writes))
-            yield from _old_rows(txn, table, unknown)
+            yield from _old_row_frames_from_disk(txn, table, unknown)
             keys = list(filter(layer.old.__contains__, layer.writes) if unknown else layer.writes)
             yield from _cached_row_frames(table, keys, list(map(layer.old.__getitem__, keys)))
 
@@ -142,7 +142,7 @@ def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | Non
         yield frame(FrameKind.ROWS, [table, keys[first : first + step], payloads[first : first + step]])
 
 
-def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
+def _old_row_frames_from_disk(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
     """Yield ROWS frames with the payloads that these sorted `keys` of `table` have in `txn`, before the flush."""
     done = 0
     while done < len(keys):

@@ -122,7 +122,7 @@ def undo_records_leading_to(files: Files, state: Checkpoint) -> Iterator[FlushUn
                     yield piece
 
 
-def corrupt_files(files: Files) -> Iterator[int]:
+def find_corrupt_file_numbers(files: Files) -> Iterator[int]:
     """Yield the numbers of the files with a corrupt frame. Raises `OSError`."""
     for number in files.sizes():
         with suppress(FileNotFoundError):

@@ -34,7 +34,7 @@ def reword_token_refusal(text: str) -> str:
     )
 
 
-def _verifiers(secret: Token) -> list[bytes]:
+def _cluster_secret_verifiers(secret: Token) -> list[bytes]:
     return [Token(one).verifier for one in (secret.secret, secret.second) if one]
 
 
@@ -44,7 +44,7 @@ def builtin_token_roles(settings: PeerSettings) -> AcceptedTokens | None:
     Return None if the cluster has no secret, so that everybody may do everything."""
     if settings.secret is None:
         return None
-    peers = dict.fromkeys(_verifiers(settings.secret), Role.PEER)
+    peers = dict.fromkeys(_cluster_secret_verifiers(settings.secret), Role.PEER)
     return AcceptedTokens(peers | ({settings.admin: Role.ADMIN} if settings.admin else {}))
 
 
@@ -56,5 +56,5 @@ def log_authors_by_token_id(settings: PeerSettings) -> dict[bytes, bytes] | None
     """
     if settings.secret is None:
         return None
-    peers = dict.fromkeys(map(token_id, _verifiers(settings.secret)), PEER_AUTHOR)
+    peers = dict.fromkeys(map(token_id, _cluster_secret_verifiers(settings.secret)), PEER_AUTHOR)
     return peers | ({token_id(settings.admin): OPERATOR_AUTHOR} if settings.admin else {})

@@ -16,7 +16,7 @@ import trio
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.address_book import MemberWatch
+from shardkv.peer.address_book import AddressBookMembershipSync
 from shardkv.peer.admin import answer_add_or_remove_member, answer_replace, answer_upgrade
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S, read_recorded_log_fork, record_log_fork
@@ -25,7 +25,7 @@ from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerWatch, followe
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.members import GroupMembers, decode_members
 from shardkv.peer.past import UndoLogWriter
-from shardkv.peer.replica import ConfigReader, Event, Replica
+from shardkv.peer.replica import Event, Replica, ShardConfigReader
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ROLLED_BACK_NOTE, WRITES_LOST_HEALTH_PREFIX, ReplicaStatus
 from shardkv.raftlog import incarnations
@@ -168,7 +168,7 @@ class RaftReplica(Replica):
         settings: PeerSettings,
         machine: VersionedMachine,
         on_event: Callable[[Event], None],
-        config_of: ConfigReader = lambda view: None,
+        config_of: ShardConfigReader = lambda view: None,
         *,
         damage: str = "",
         shrink_from: float = float("-inf"),
@@ -226,7 +226,7 @@ class RaftReplica(Replica):
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
         self._followers = FollowerWatch(self.node)
         self._forming = Formation(self.node, disk_ids, self._ask_disk_ids)
-        self._members = MemberWatch(
+        self._members = AddressBookMembershipSync(
             settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
         )
         audit(self.node)

@@ -50,7 +50,7 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 
 Event = dict[str, Any]
 """Something that happened to a peer, for its log. `shardkv.tools.serve` lists the kinds."""
-ConfigReader = Callable[[ReadTxn], Any]
+ShardConfigReader = Callable[[ReadTxn], Any]
 """A function that reads the configuration from a controller's state, for the event `recovered`."""
 
 FATAL_EXIT_CODE = 3

@@ -121,14 +121,14 @@ def _find_marked_database(copy: Path, kind: str, marked: object) -> Path:
     return path
 
 
-def is_marked(copy: Path) -> bool:
+def is_sole_copy_and_marked(copy: Path) -> bool:
     """Return whether this is the peer's only copy, and the marker vouches for it."""
     return rescued_copies(copy.parent) == [copy] and bool(marked_databases(copy))
 
 
 def put_back_advice(copy: Path) -> str:
     """Return the advice for the operator of a peer that has saved its deleted files in the folder `copy`."""
-    if is_marked(copy):
+    if is_sole_copy_and_marked(copy):
         return f"The peer has saved its data in {copy}. Start the peer: it puts that copy back, or says why it may not"
     return manual_restore_advice(copy)
 

@@ -70,12 +70,12 @@ def checked_grants(value: Any) -> tuple[Grant, ...]:
     return tuple(checked_grant(row) for row in rows)
 
 
-def grants_of(reply: Reply) -> tuple[Grant, ...]:
+def decode_grants_reply(reply: Reply) -> tuple[Grant, ...]:
     """Decode the OK reply to TOKENS. Raises `CodecError`."""
     return checked_grants(reply.fields[0])
 
 
-class TokenWatch:
+class TokenListRefresher:
     """The task that keeps one peer's list of tokens up to date. It calls `changed` after each change."""
 
     def __init__(

@@ -38,7 +38,7 @@ TOO_MANY_STEPS_ERROR = f"ERR a transaction has at most {MAX_STEPS} checks and st
 NOT_AN_INTEGER_ERROR = "ERR value is not an integer or out of range"
 
 
-def error_of(error: KvError) -> RedisError:
+def redis_error_from_client_error(error: KvError) -> RedisError:
     """Convert an exception of the shardkv client to the Redis error reply for it."""
     match error:
         case Maybe():
@@ -141,7 +141,7 @@ ARGUMENT_OVERHEAD_BYTES = 128
 """The approximate memory overhead of each argument, or key of a reply, in addition to its own bytes."""
 
 
-def size_of(words: Sequence[bytes]) -> int:
+def estimate_words_memory_bytes(words: Sequence[bytes]) -> int:
     """Estimate how much memory some words take, in bytes."""
     return sum(map(len, words)) + ARGUMENT_OVERHEAD_BYTES * len(words)
 

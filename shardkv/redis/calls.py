@@ -22,8 +22,8 @@ from shardkv.redis.actions import (
     UNLIMITED_ARGUMENTS,
     CommandSpec,
     RedisError,
+    estimate_words_memory_bytes,
     parse_integer,
-    size_of,
 )
 from shardkv.redis.databases import DATABASE_KEY_PREFIX, database_of, prefix_of
 from shardkv.redis.patterns import compile_glob, matching_keys
@@ -126,7 +126,7 @@ class MultiCallCommandHandlers:
             while start is not None:
                 keys, _, start = await search.page(client, shard, start, MAX_KEYS_PER_SCAN)
                 found += keys
-                size += size_of(keys)
+                size += estimate_words_memory_bytes(keys)
                 if size > MAX_BATCH_REPLY_BYTES:
                     raise RedisError("ERR too many keys for one reply: use SCAN")
         return sorted(found)

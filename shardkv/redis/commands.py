@@ -91,7 +91,7 @@ def key_commands(
         b"SETEX": CommandSpec(lambda key, ttl, value: _set(clock, "setex", key, value, b"EX", ttl), 3, 3, write),
         b"PSETEX": CommandSpec(lambda key, ttl, value: _set(clock, "psetex", key, value, b"PX", ttl), 3, 3, write),
         b"MSET": CommandSpec(
-            lambda *words: Action((Transact((), _set_steps(_key_value_pairs(b"MSET", words))),), _ok),
+            lambda *words: Action((Transact((), _set_steps_for_pairs(_key_value_pairs(b"MSET", words))),), _ok),
             2,
             UNLIMITED_ARGUMENTS,
             write,
@@ -337,14 +337,14 @@ def _getex(clock: _ExpiryClock, key: bytes, *options: bytes) -> Action:
     return Action((GetStep(key), step), _first_value)
 
 
-def _set_steps(pairs: Sequence[tuple[bytes, bytes]]) -> tuple[Step, ...]:
+def _set_steps_for_pairs(pairs: Sequence[tuple[bytes, bytes]]) -> tuple[Step, ...]:
     return tuple(SetStep(key, value) for key, value in pairs)
 
 
 def _set_all_if_missing(pairs: Sequence[tuple[bytes, bytes]]) -> Action:
     """Set all keys, if none of them exists."""
     checks = tuple(Check(key, version=0) for key, _ in pairs)
-    return Action((Transact(checks, _set_steps(pairs)),), checks_held)
+    return Action((Transact(checks, _set_steps_for_pairs(pairs)),), checks_held)
 
 
 def _decrby(key: bytes, amount: bytes) -> Action:

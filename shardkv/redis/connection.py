@@ -16,7 +16,7 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter
-from shardkv.redis.actions import Action, QueuedCommand, RedisError, size_of
+from shardkv.redis.actions import Action, QueuedCommand, RedisError, estimate_words_memory_bytes
 from shardkv.redis.protocol import CommandReader, encode
 
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT  # epoll has the same numbers, but macOS lacks its names
@@ -244,7 +244,7 @@ class Connection:
     def _record_input_size(self) -> None:
         size = self.reader.waiting + len(self._ahead) + self.queued_bytes
         if self._next:
-            size += size_of(self._next)
+            size += estimate_words_memory_bytes(self._next)
         if not self.closed.is_set():
             # The server forgets a closed one, which would then count forever.
             self.server.arriving.record_size(self, size)

@@ -24,7 +24,7 @@ def ping(_: Connection, *words: bytes) -> bytes | str:
     return words[0] if words else "PONG"
 
 
-def reject_too_long(connection: Connection) -> str:
+def reject_too_long_command(connection: Connection) -> str:
     """Raise the error reply to a command that was too long to be read."""
     if connection.reader.was_dropped:
         raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")

@@ -16,8 +16,8 @@ from shardkv.redis.actions import (
     MAX_BATCH_REPLY_BYTES,
     Action,
     RedisError,
-    error_of,
     join_steps,
+    redis_error_from_client_error,
     split_results,
 )
 from shardkv.wire.arguments import key_bytes
@@ -30,7 +30,7 @@ from shardkv.wire.protocol import (
 from shardkv.wire.replies import (
     KeyRead,
     StepResult,
-    reads_of,
+    get_many_partial_reads_of,
     ttl_ms_of,
 )
 
@@ -52,7 +52,8 @@ async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead
     """
     if len(keys) > 1:
         reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
-        if rows := decode_read_reply(reply, reads_of):  # empty if this group does not serve the first key
+        # Empty if this group does not serve the first key.
+        if rows := decode_read_reply(reply, get_many_partial_reads_of):
             return rows
     reply = await client._read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
     row = decode_get_reply(reply)
@@ -102,7 +103,7 @@ class ActionBatch:
             claims_no_effect = action.read is None and isinstance(error, Unavailable | Refused)
             if claims_no_effect and any(result is not None for result in results):
                 error = Maybe(f"a part was done: {error}")
-            replies.append(error_of(error))
+            replies.append(redis_error_from_client_error(error))
         return replies
 
     def _read_batches(self) -> Iterator[list[int]]:

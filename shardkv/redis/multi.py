@@ -7,7 +7,15 @@ from functools import partial
 from typing import Any
 
 from shardkv.client.api import Client
-from shardkv.redis.actions import Action, QueuedCommand, RedisError, Results, Unsupported, build_replies, size_of
+from shardkv.redis.actions import (
+    Action,
+    QueuedCommand,
+    RedisError,
+    Results,
+    Unsupported,
+    build_replies,
+    estimate_words_memory_bytes,
+)
 from shardkv.redis.connection import Connection
 from shardkv.redis.databases import parse_database, prefix_of, with_database_key_prefix
 from shardkv.redis.jobs import read_atomically, read_watched_versions
@@ -27,7 +35,7 @@ def begin(connection: Connection) -> str | RedisError:
 def queue(connection: Connection, command: QueuedCommand) -> str:
     """Keep a command until EXEC. Raises `RedisError` if there is no room."""
     assert connection.queued is not None
-    connection.queued_bytes += size_of(command.words or [b""])
+    connection.queued_bytes += estimate_words_memory_bytes(command.words or [b""])
     if connection.queued_bytes > MAX_REDIS_COMMAND_BYTES:
         connection.queued.clear()
         connection.queued_bytes = MAX_REDIS_COMMAND_BYTES

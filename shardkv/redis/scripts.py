@@ -53,14 +53,14 @@ def _compare_and_set(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Actio
     return action._replace(answer=lambda found: action.answer(found) or 0)
 
 
-def _add(key: bytes, amount: bytes) -> Action:
+def _increment(key: bytes, amount: bytes) -> Action:
     """Do INCRBY."""
     return Action((AddStep(key, parse_integer(amount)),), lambda found: found[0], loud=True)
 
 
-def _add_if_present(key: bytes, amount: bytes) -> Action:
+def _increment_if_present(key: bytes, amount: bytes) -> Action:
     """Do INCRBY if the key exists. Otherwise the reply is null."""
-    step = Transact((Check(key),), _add(key, amount).steps)
+    step = Transact((Check(key),), _increment(key, amount).steps)
     return Action((step,), lambda found: next(iter(as_outcome(found[0]).results), None), loud=True)
 
 
@@ -86,8 +86,8 @@ KNOWN_SCRIPTS_BY_SHA1 = {
     b"e03e083d81632b90688e6621ceb7b922dea67c5d": EXTEND_LOCK_SCRIPT,
     b"ae3671744a5dbb24ea37ef607b8b10ac7856d43e": _RELEASE_LOCK_SCRIPT,  # aiocache
     b"782e993d12091daacc7a3164ddf5c4624fe56042": CommandSpec(_compare_and_set, 3, 5, Role.WRITE),
-    b"f4a7da3e5d8ea3b46642af08427151cae0190400": CommandSpec(_add_if_present, 2, 2, Role.WRITE),  # django-redis
-    b"4d15273b16b10c15e1d9202cbe93c959ab7d250b": CommandSpec(_add, 2, 2, Role.WRITE),
+    b"f4a7da3e5d8ea3b46642af08427151cae0190400": CommandSpec(_increment_if_present, 2, 2, Role.WRITE),  # django-redis
+    b"4d15273b16b10c15e1d9202cbe93c959ab7d250b": CommandSpec(_increment, 2, 2, Role.WRITE),
     b"f5f7bd3a3aa4a63c507c1155c5ea1219b350d992": CommandSpec(_lock_ttl, 2, 2, Role.WRITE),  # pottery
     b"ba015a80261b616e7a62d35df0b8e3edbe6c9414": _RENEW_LOCK_SCRIPT,
     b"a4aada0b36710970eedaaaeec4a6b7d8c78c4f80": _RELEASE_LOCK_SCRIPT,

@@ -56,10 +56,10 @@ from shardkv.redis.actions import (
     Results,
     as_loading_error,
     build_replies,
-    error_of,
+    estimate_words_memory_bytes,
     join_steps,
     parse_integer,
-    size_of,
+    redis_error_from_client_error,
     split_results,
 )
 from shardkv.redis.calls import MultiCallCommandHandlers
@@ -79,7 +79,7 @@ from shardkv.redis.connection_commands import (
     config_command,
     end_connection,
     ping,
-    reject_too_long,
+    reject_too_long_command,
     script_command,
     set_name,
 )
@@ -94,8 +94,8 @@ from shardkv.wire.replies import (
     KeyRead,
     Reply,
     decode_reply,
+    get_many_partial_reads_of,
     outcome_of,
-    reads_of,
     reason_of,
     ttl_ms_of,
     version_number_of,
@@ -177,7 +177,7 @@ _SINGLE_KEY_READ_DECODERS: dict[Method, Decoder] = {
 
 
 def _decode_all_reads(count: int, reply: Reply) -> Results | None:
-    reads = reads_of(reply)
+    reads = get_many_partial_reads_of(reply)
     return reads if len(reads) == count else None
 
 
@@ -189,7 +189,7 @@ def _to_redis_replies(reply: Reply, decode: Decoder, actions: Sequence[Action]) 
     """Convert the local node's `reply` to the Redis replies of `actions`. Returns None if the request had no effect,
     and must go through a client instead."""
     if reply.code is Code.MAYBE:
-        return [error_of(Maybe(reason_of(reply)))] * len(actions)
+        return [redis_error_from_client_error(Maybe(reason_of(reply)))] * len(actions)
     if reply.code is Code.NO_KEY:  # only the read of a single key gets this
         return build_replies(actions, [None])
     if reply.code is not Code.OK:
@@ -376,7 +376,7 @@ class RedisServer:
     def _report_bug(self, problem: Exception, *, may_write: bool) -> RedisError:
         """Log a bug, and return the reply for it. Raises the error if it must end the peer."""
         why = log_or_reraise(problem, "Redis port", lambda text, _: self.problem_limiter(text))
-        return error_of(Maybe(why)) if may_write else RedisError(f"ERR {why}")
+        return redis_error_from_client_error(Maybe(why)) if may_write else RedisError(f"ERR {why}")
 
     def _close_after_bug(self, connection: Connection, problem: Exception) -> None:
         """Close a connection after a bug that may have lost commands or replies.
@@ -513,7 +513,7 @@ class RedisServer:
                     connection.push_back(words)
                     return
                 actions.append(action)
-                size += size_of(words)
+                size += estimate_words_memory_bytes(words)
 
     def _similar_action(self, connection: Connection, words: list[bytes], read: Method | None) -> Action | None:
         """Return the action of a command if it is of this kind. A wrong command gets its error when its turn comes."""
@@ -590,7 +590,7 @@ class RedisServer:
         if actions[0].read and self.unread.is_full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
             self._start(connection, partial(self._ask_client, connection, actions, large=True))
         else:
-            _finish_actions(connection, actions, replies)
+            _send_action_replies(connection, actions, replies)
 
     async def _ask_client(self, connection: Connection, actions: Sequence[Action], *, large: bool = False) -> None:
         """Do actions through the user's client, and finish them. `large` ones first wait for the token's
@@ -605,9 +605,12 @@ class RedisServer:
         most_keys_if_small = 1 if actions[0].read else MAX_STEPS_PER_TRANSACTION
         large = large or len(keys) > most_keys_if_small
         try:
-            replies = await (self._quotas[connection.token].run(size_of(keys), job) if large else job())
+            replies = await (
+                self._quotas[connection.token].run(estimate_words_memory_bytes(keys), job) if large else job()
+            )
         except KvError as error:
-            replies = [error_of(error)] * len(actions)  # a precaution: `ActionBatch` makes replies of its calls' errors
+            # A precaution: `ActionBatch` makes replies of its calls' errors.
+            replies = [redis_error_from_client_error(error)] * len(actions)
         except RedisError as error:
             replies = [RedisError(*error.args)] * len(actions)  # see `begin`
             if isinstance(error, ReplyTooLarge) and len(actions) > 1:  # we have joined them, and each may fit alone
@@ -616,14 +619,14 @@ class RedisServer:
         except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
             replies = [self._report_bug(problem, may_write=not actions[0].read)] * len(actions)
         if large:  # it has waited for room for its replies already
-            _finish_actions(connection, actions, replies)
+            _send_action_replies(connection, actions, replies)
         else:
             self._answer(connection, actions, replies)
 
     def start_large_call(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
         """Like `start_call`, for a command on many keys: it first waits for the token's quota, against which the size
         of `words` counts."""
-        self.start_call(connection, self._quotas[connection.token].run, size_of(words), *call)
+        self.start_call(connection, self._quotas[connection.token].run, estimate_words_memory_bytes(words), *call)
 
     def start_call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Mark the connection as busy, and run `call(*args)` in a task. Its result or error becomes the command's
@@ -635,7 +638,7 @@ class RedisServer:
         try:
             reply = await call(*args)
         except KvError as error:
-            reply = error_of(error)
+            reply = redis_error_from_client_error(error)
         except RedisError as error:
             reply = RedisError(*error.args)  # see `begin`
         except Exception as problem:  # noqa: BLE001  # tidy: `log_or_reraise` raises those that must end the peer
@@ -667,7 +670,7 @@ class RedisServer:
             b"DISCARD": CommandSpec(multi.discard, 0, 0, read),
             b"WATCH": CommandSpec(partial(watch, self), 1, UNLIMITED_ARGUMENTS, read),
             b"UNWATCH": CommandSpec(multi.unwatch, 0, 0, read),
-            TOO_LONG_COMMAND_NAME: CommandSpec(reject_too_long, 0, 0, read),
+            TOO_LONG_COMMAND_NAME: CommandSpec(reject_too_long_command, 0, 0, read),
         }
 
     def _auth(self, connection: Connection, *words: bytes) -> str:
@@ -756,7 +759,7 @@ def _shard_of(router: Router, action: Action) -> int | None:
     return None if others else shard
 
 
-def _finish_actions(connection: Connection, actions: Sequence[Action], replies: Sequence[Any]) -> None:
+def _send_action_replies(connection: Connection, actions: Sequence[Action], replies: Sequence[Any]) -> None:
     connection.finish(
         # There are no replies if the actions are done again `one_by_one`.
         [as_loading_error(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]

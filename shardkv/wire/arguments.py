@@ -38,7 +38,7 @@ def value_bytes(value: Any) -> bytes:
     return _check_or_refuse(checked_value, _as_bytes("value", value))
 
 
-def version_number(version: Any) -> int | None:
+def checked_expected_version(version: Any) -> int | None:
     """Check and return the version that the key must have, or None for any."""
     if version is None:
         return None
@@ -90,7 +90,7 @@ def build_transact_command(when: Iterable[Check], steps: tuple[Step, ...], other
     return command
 
 
-def amount_number(amount: Any) -> int:
+def checked_add_amount(amount: Any) -> int:
     """Check and return the amount of an `add`."""
     if type(amount) is not int:
         raise TypeError(f"an amount must be an int, not {amount!r:.60}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any, Final
 
-from shardkv.config import MAX_CONFIG_NUM, MAX_NAME_BYTES, MAX_SERVERS, MAX_SHARDS
+from shardkv.config import MAX_CONFIG_NUM, MAX_SERVER_NAME_BYTES, MAX_SERVERS_PER_GROUP, MAX_SHARDS
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, short_repr
 from shardkv.raftlog.types import MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
@@ -128,8 +128,8 @@ def checked_shard_position(value: Any) -> bytes:
 def checked_addresses(value: Any) -> tuple[str, ...]:
     """Return `value` as the addresses of a group."""
     found = tuple(checked_array(value))
-    if len(found) > MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in found):
-        raise CodecError(f"a group has at most {MAX_SERVERS} addresses, all text; not {short_repr(value)}")
+    if len(found) > MAX_SERVERS_PER_GROUP or any(type(a) is not str or len(a) > MAX_SERVER_NAME_BYTES for a in found):
+        raise CodecError(f"a group has at most {MAX_SERVERS_PER_GROUP} addresses, all text; not {short_repr(value)}")
     return found
 
 

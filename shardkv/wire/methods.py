@@ -140,14 +140,14 @@ def _add_peer_args(args: list[Any]) -> list[Any]:
     return positional_args(_CHECK_PEER_NUMBER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
 
 
-def _checked_size(value: Any) -> Any:
+def _checked_not_oversized(value: Any) -> Any:
     if type(value) is bytes and len(value) > MAX_ARGUMENT_BYTES:
         raise CodecError(f"an argument of {len(value)} bytes; a key has at most {MAX_KEY_BYTES}")
     return value
 
 
 def _key_arg(value: Any) -> bytes:
-    return value if type(value) is bytes and len(value) <= MAX_KEY_BYTES else checked_key(_checked_size(value))
+    return value if type(value) is bytes and len(value) <= MAX_KEY_BYTES else checked_key(_checked_not_oversized(value))
 
 
 def _keys_arg(value: Any) -> list[bytes]:
@@ -180,11 +180,11 @@ def _operation_args(args: list[Any]) -> list[Any]:
     return [operation]
 
 
-def _held_flag_args(args: list[Any]) -> list[Any]:
+def _status_args(args: list[Any]) -> list[Any]:
     return positional_args(of_type(bool, "`held`"))(args) if args else [False]
 
 
-def _lenient_held_flag_args(args: list[Any]) -> list[Any]:
+def _lenient_peer_status_args(args: list[Any]) -> list[Any]:
     """Read the flag `held`, and refuse nothing. Every release has answered this call whatever came with it."""
     return [len(args) == 1 and args[0] is True]
 
@@ -230,12 +230,15 @@ _CHECK_SCAN_ARGS, _CHECK_SCAN_EXPIRY_ARGS = (
     positional_args(*_SCAN_FIELD_CHECKS, of_type(bool, "`expiry`")),
 )
 _CHECK_READ_SHARD_ARGS = positional_args(
-    checked_shard, checked_config_num, lambda after: checked_shard_position(_checked_size(after)), _page_bytes_arg
+    checked_shard,
+    checked_config_num,
+    lambda after: checked_shard_position(_checked_not_oversized(after)),
+    _page_bytes_arg,
 )
 _CHECK_READ_LIVE_ARGS = positional_args(
     checked_shard,
     checked_config_num,
-    lambda after: checked_copy_position(_checked_size(after)),
+    lambda after: checked_copy_position(_checked_not_oversized(after)),
     _page_bytes_arg,
     of_type(bool, "`rows_first`"),
 )
@@ -258,7 +261,7 @@ METHODS: Methods = {
     Method.CHANGES: MethodSpec(Role.READ, Dispatch.READ, _CHECK_WATCH_ARGS),
     Method.WATCH: MethodSpec(Role.READ, Dispatch.WATCH, _CHECK_WATCH_ARGS),
     Method.LOCK_TURN: MethodSpec(Role.WRITE, Dispatch.WATCH, _CHECK_LOCK_TURN_ARGS),
-    Method.STATUS: MethodSpec(Role.READ, Dispatch.READ_ANYWHERE, _held_flag_args),
+    Method.STATUS: MethodSpec(Role.READ, Dispatch.READ_ANYWHERE, _status_args),
     Method.IDENTITY: MethodSpec(Role.PEER, Dispatch.READ_ANYWHERE, positional_args()),
     Method.READ_SHARD: MethodSpec(Role.PEER, Dispatch.READ_ANYWHERE, _CHECK_READ_SHARD_ARGS),
     Method.READ_LIVE: MethodSpec(Role.PEER, Dispatch.READ, _CHECK_READ_LIVE_ARGS),
@@ -267,7 +270,7 @@ METHODS: Methods = {
     Method.BACKUP_OPEN: MethodSpec(Role.ADMIN, Dispatch.BACKUP, positional_args(checked_shard, _ticket_arg)),
     Method.BACKUP_PAGE: MethodSpec(Role.ADMIN, Dispatch.BACKUP, _CHECK_BACKUP_PAGE_ARGS),
     Method.PEER_INFO: MethodSpec(Role.READ, Dispatch.PEER, ignore_args),
-    Method.PEER_STATUS: MethodSpec(Role.READ, Dispatch.PEER, _lenient_held_flag_args),
+    Method.PEER_STATUS: MethodSpec(Role.READ, Dispatch.PEER, _lenient_peer_status_args),
     Method.PEER_MEMBERS: MethodSpec(Role.READ, Dispatch.PEER, ignore_args),
     Method.PEER_TRANSFER: MethodSpec(Role.ADMIN, Dispatch.PEER, _next_leader_args),
     Method.PEER_SHUTDOWN: MethodSpec(Role.ADMIN, Dispatch.PEER, ignore_args),

@@ -329,8 +329,8 @@ class Revoke(NamedTuple):
 
 
 class RaiseFloor(NamedTuple):
-    """The command that raises the version floor (`with_floor`) of all served or frozen shards to at least `floor`, or
-    only that of `shard`. The shards keep their sessions."""
+    """The command that raises the version floor (`restored_summary_with_floor`) of all served or frozen shards to at
+    least `floor`, or only that of `shard`. The shards keep their sessions."""
 
     floor: int
     shard: int | None = None
@@ -352,13 +352,13 @@ KeyCommand = Put | Delete | Transact
 """The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY_BY_COMMAND_TYPE` says
 what they do."""
 
-Handover = Freeze | InstallChunk | Install | Note | LiveChunk
+ShardHandoverCommand = Freeze | InstallChunk | Install | Note | LiveChunk
 """The commands that take a shard from one group to another."""
 
-GroupCommand = Expire | RaiseFloor | ListShards | Identify
+GroupWideCommand = Expire | RaiseFloor | ListShards | Identify
 """The commands that are not for one shard."""
 
-Command = KeyCommand | Handover | DeleteShard | Keep | Revoke | GroupCommand
+Command = KeyCommand | ShardHandoverCommand | DeleteShard | Keep | Revoke | GroupWideCommand
 
 # --- the table of commands and steps ---------------------------------------------------------------------------------
 
@@ -630,7 +630,8 @@ def encoded_prefixes(which: Callable[[CommandOrStepSpec], bool]) -> tuple[bytes,
     found = []
     for kind in filter(which, COMMANDS.values()):
         count = len(kind.fields)
-        for fields in (count, count - 1) if issubclass(kind.cls, Handover) else (count,):  # at first without a level
+        # At first without a level.
+        for fields in (count, count - 1) if issubclass(kind.cls, ShardHandoverCommand) else (count,):
             found.append(bytes((0x81 + fields,)) + dumps(int(kind.code)))
     return tuple(found)
 
@@ -706,7 +707,7 @@ def encode_command(command: Command) -> bytes:
     if isinstance(command, (Put, Delete)):
         return dumps_interrupt_safe([tag, *command])
     fields: tuple[Any, ...] = command
-    if isinstance(command, Handover) and command.level < features.LEVEL_IN_MOVE_COMMANDS:
+    if isinstance(command, ShardHandoverCommand) and command.level < features.LEVEL_IN_MOVE_COMMANDS:
         fields = fields[:-1]
     return dumps_interrupt_safe([tag, *map(_pack_field, fields)])
 
@@ -742,7 +743,7 @@ def _decode_wrapped(data: bytes) -> Command:
     command = _build_command(checked_array(loads(data, MAX_CBOR_ITEMS_PER_COMMAND)))
     if epoch is not None and (COMMANDS[type(command)].sender is not _SENDER_CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
         raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
-    if identity is not None and not (identity and isinstance(command, Handover | DeleteShard)):
+    if identity is not None and not (identity and isinstance(command, ShardHandoverCommand | DeleteShard)):
         raise CodecError("only a command that hands a shard over or deletes it names an identity, which is not 0")
     return command
 
@@ -784,7 +785,7 @@ def _build_command(items: list[Any]) -> Command:
     kind = _COMMAND_KIND_BY_TAG.get(tag) if type(tag) is int else None
     if kind is None:
         raise CodecError(f"unknown command {short_repr(tag)}")
-    if issubclass(kind.cls, Handover):  # the last field is the level, which the first level leaves out
+    if issubclass(kind.cls, ShardHandoverCommand):  # the last field is the level, which the first level leaves out
         if len(fields) == len(kind.fields) - 1:
             fields.append(FIRST_LEVEL)
         else:

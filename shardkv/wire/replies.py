@@ -370,7 +370,7 @@ def as_outcome(result: StepResult) -> TxnOutcome:
     return result
 
 
-def reads_of(reply: Reply) -> list[KeyRead | None]:
+def get_many_partial_reads_of(reply: Reply) -> list[KeyRead | None]:
     """Decode the OK reply to GET_MANY as the results of `GetStep`s without `ttl_ms`, up to the first key that was not
     read."""
     reads: list[KeyRead | None] = []

@@ -65,7 +65,7 @@ def summary_without_source(num: int) -> Summary:
     return EMPTY_SUMMARY._replace(tick=count, horizon=count, changes=count, removed=count)
 
 
-def with_floor(summary: Summary, floor: int) -> Summary:
+def restored_summary_with_floor(summary: Summary, floor: int) -> Summary:
     """Return the summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
 
     The shard has changed since the copy was made. `floor` must be above all versions and ticks that it has reached.
@@ -104,7 +104,7 @@ def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
     return dumps([item for entry in entries for item in entry]) if entries else b""
 
 
-def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
+def decode_positions_and_payloads(data: bytes) -> tuple[list[bytes], list[bytes]]:
     """Decode the positions and the payloads of a chunk. Raises `CodecError`, also if the positions do not ascend."""
     items = checked_array(loads_stored(data)) if data else []
     if len(items) % 2 or set(map(type, items)) - {bytes}:
@@ -116,8 +116,8 @@ def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
 
 
 def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
-    """Decode a chunk into (position, payload) pairs. Raises as `split_entries`."""
-    positions, payloads = split_entries(data)
+    """Decode a chunk into (position, payload) pairs. Raises as `decode_positions_and_payloads`."""
+    positions, payloads = decode_positions_and_payloads(data)
     return list(zip(positions, payloads, strict=True))
 
 

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from shardkv.config import MAX_SERVERS
+from shardkv.config import MAX_SERVERS_PER_GROUP
 from shardkv.ctrler.config_store import addresses_key
 from shardkv.ctrler.identities import any_has_identity, group_views
 from shardkv.errors import Refused, Unavailable
@@ -37,9 +37,9 @@ async def test_reports_through_two_controllers_at_once_are_both_kept_and_a_repea
 @on_fakes
 async def test_of_too_many_peers_the_oldest_are_forgotten(rig):
     controller = rig.controller()
-    for peer in range(MAX_SERVERS + 1):
+    for peer in range(MAX_SERVERS_PER_GROUP + 1):
         await controller.directory.report(1, {f"server-1-{peer}": str(peer)})
-    assert sorted(map(int, await known(controller, 1))) == list(range(1, MAX_SERVERS + 1))
+    assert sorted(map(int, await known(controller, 1))) == list(range(1, MAX_SERVERS_PER_GROUP + 1))
 
 
 @on_fakes

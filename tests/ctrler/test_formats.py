@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from shardkv.config import MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
+from shardkv.config import MAX_SERVER_NAME_BYTES, MAX_SERVERS_PER_GROUP, ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import (
@@ -23,8 +23,8 @@ from shardkv.wire.codes import Code, error
 
 pytestmark = pytest.mark.virtual
 
-NAME = "n" * MAX_NAME_BYTES
-MOST = [str(number) for number in range(MAX_SERVERS)]
+NAME = "n" * MAX_SERVER_NAME_BYTES
+MOST = [str(number) for number in range(MAX_SERVERS_PER_GROUP)]
 CONFIG = ShardConfig.initial(1).to_json()
 STATUS = {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []}
 NO = error(Code.REFUSED, "no")

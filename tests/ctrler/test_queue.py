@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from shardkv.config import MAX_SERVERS
+from shardkv.config import MAX_SERVERS_PER_GROUP
 from shardkv.ctrler.api import Repair
 from shardkv.ctrler.change_queue import ABANDONED_AFTER_S, MAX_CALLS_PER_CHANGE
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, TOKENS_KEY
@@ -370,7 +370,7 @@ async def test_one_report_of_a_group_is_stored_at_a_time(rig):
 @on_fakes
 async def test_controllers_without_a_configuration_show_the_last_peers_that_called_and_what_is_due(rig):
     peer = await started(rig, replica=SimpleNamespace(controllers=lambda: ["c"], hears_all=lambda: True))
-    names = [{f"server-1-{number}": f"at-{number}"} for number in range(MAX_SERVERS + 1)]
+    names = [{f"server-1-{number}": f"at-{number}"} for number in range(MAX_SERVERS_PER_GROUP + 1)]
     for name in (None, *names[:-1], names[-2], names[-1]):
         assert len(peer.send(ControllerMethod.STANDING, 1, name).body) == 6
     rig.solo.box.do(Put(RESTORE_IN_PROGRESS_KEY.encode(), pack_restoring("a backup", [1])))

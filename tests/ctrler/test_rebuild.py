@@ -15,7 +15,7 @@ from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.peer.standing import ControllerCheckIn, StoredEpochAndShardUse
-from shardkv.peer.tokens import TokenWatch
+from shardkv.peer.tokens import TokenListRefresher
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
@@ -246,7 +246,7 @@ def test_a_peer_whose_group_has_seen_a_rebuild_drops_the_old_tokens(tmp_path):
         await old.controller_client().grant("app", token, Role.READ)
         standing = ControllerCheckIn(old.controller_client()._group, 1, {}, lambda: past[0], tmp_path)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(TokenWatch(access, standing, tmp_path, lambda: None).run, print)
+            nursery.start_soon(TokenListRefresher(access, standing, tmp_path, lambda: None).run, print)
             await trio.sleep(1)
             assert access.find(token_id(token.verifier))
             past[0] = StoredEpochAndShardUse(7, True)  # it reaches only the old controllers

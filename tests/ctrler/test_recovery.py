@@ -18,7 +18,7 @@ from shardkv.tools.backup.file import Header, open_backup
 from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, version_floor_for_restore
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.backup import format_totals
-from shardkv.tools.recovery.copies import TargetCluster, open_sources
+from shardkv.tools.recovery.copies import ClusterBeingRecovered, open_sources
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
@@ -161,7 +161,9 @@ def test_each_shard_comes_from_its_last_copy(newer, tmp_path):
             await kv.put(IN[1], b"later")
             sources = [source_from_disk(cluster, stack, 2)]
         cluster.group(2).crash()
-        await recover(cluster, [2], sources + open_sources(stack, [file], TargetCluster(b"id", SHARDS, [2]), lambda: 1))
+        await recover(
+            cluster, [2], sources + open_sources(stack, [file], ClusterBeingRecovered(b"id", SHARDS, [2]), lambda: 1)
+        )
         assert [(await kv.get(IN[shard])).value for shard in (1, 3)] == [b"later", KEYS[IN[3]]]
 
     run_with_filled_cluster(body)
@@ -294,7 +296,7 @@ def test_a_backup_comes_before_the_frozen_copy_of_a_move_that_has_not_ended(rebu
             await kv.put(IN[0], b"at group 2")
             with file.open("w+b") as stream:
                 await ClusterBackup(kv._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
-            sources.extend(open_sources(stack, [file], TargetCluster(b"id", SHARDS, [2]), lambda: 1))
+            sources.extend(open_sources(stack, [file], ClusterBeingRecovered(b"id", SHARDS, [2]), lambda: 1))
 
         cluster = await lose_target_of_a_move(old, rebuilt, write_and_back_up)
         cluster.start_group(3)
@@ -339,7 +341,9 @@ def test_a_backup_without_a_group_has_the_other_shards_and_offers_only_those(tmp
             assert reader.header == header and "WITHOUT shards 1 and 3," in format_totals(reader.verify())
             assert reader.totals.keys == sum(config.shard_of(key) in config.shards_of(1) for key in KEYS)
         with pytest.raises(Refused, match="no copy of shards 1, 3"):
-            await recover(cluster, [2], open_sources(stack, [file], TargetCluster(b"id", SHARDS, [2]), lambda: 1))
+            await recover(
+                cluster, [2], open_sources(stack, [file], ClusterBeingRecovered(b"id", SHARDS, [2]), lambda: 1)
+            )
 
     run_with_filled_cluster(body)
 
@@ -347,7 +351,7 @@ def test_a_backup_without_a_group_has_the_other_shards_and_offers_only_those(tmp
 async def backup_of(cluster, stack, file):
     with file.open("w+b") as stream:
         await ClusterBackup(cluster.client()._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
-    return open_sources(stack, [file], TargetCluster(b"id", SHARDS, []), lambda: 1)
+    return open_sources(stack, [file], ClusterBeingRecovered(b"id", SHARDS, []), lambda: 1)
 
 
 @pytest.mark.medium

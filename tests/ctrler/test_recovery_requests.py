@@ -16,7 +16,7 @@ from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Refused
 from shardkv.raftlog import features
 from shardkv.raftlog.types import HIGHEST_LEVEL
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
 from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 from shardkv.tools.recovery.copies import ShardCopy
 from shardkv.tools.recovery.recovery import Recovery
@@ -266,8 +266,8 @@ def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
 def test_status_advises_the_same_request_or_a_cancel_if_more_groups_are_lost():
     begun = UnfinishedRecoveryRequest.of(RecoveryRequest(b"\xab", (2,), (3,), ((b"digest", "a backup"),), True))
     known = {"num": 1, "members": frozenset((1, 2, 3)), "retired": frozenset({2}), "recoveries": [begun]}
-    (step,) = unfinished(Situation(**known))
+    (step,) = pending_operator_steps(Situation(**known))
     assert "recovery of group 2 from a backup and --empty to group 3" in step.text
     assert step.commands == ["shardkv recover 2 --from SAME_COPY --empty --to 3"]
-    (step,) = unfinished(Situation(**known, down=frozenset({3})))
+    (step,) = pending_operator_steps(Situation(**known, down=frozenset({3})))
     assert step.commands == ["shardkv ctrl cancel ab", "shardkv recover 2 3 --from SURVIVOR_OR_BACKUP"]

@@ -22,7 +22,7 @@ TIMES = {
     "Follower": "idle_until asked_until",
     "Candidate": "ask_due",
     "Leader": "since next_heartbeat busy_at idle_until ask_due transfer_until context_sent",
-    "LeaderLoss": "turn_at gives_way_until reports",
+    "FastFailoverState": "turn_at gives_way_until reports",
     "Progress": "heard moved took_s lease_from goal probe_sent inflight",
     "ReadRound": "begun",
 }

@@ -49,7 +49,7 @@ from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.copies import export
-from shardkv.tools.testkit.history.history import BadHistory, Op, to_line
+from shardkv.tools.testkit.history.history import BadHistory, Op, op_to_json_line
 from shardkv.tools.testkit.history.history_file import parse_history
 from shardkv.tools.testkit.history.linearizability import VersionedModel
 from shardkv.tools.testkit.history.models import RegisterModel
@@ -456,7 +456,7 @@ TARGETS = {
         _history,
         (BadHistory,),
         [
-            to_line(Op("client", "put", b"key", b"value", None, 0.0, 1.0)).encode(),
+            op_to_json_line(Op("client", "put", b"key", b"value", None, 0.0, 1.0)).encode(),
             b"{:type :invoke, :f :cas, :value [x [1 2.5]], :process 0, :time 1}\n{:type :ok, :f :cas, :process 0}",
         ],
     ),

@@ -16,8 +16,8 @@ BACKUPS = (
         (
             Edit(
                 "shardkv.tools.backup.source",
-                "with_floor(summary, self._floor)",
-                "with_floor(summary, self._floor)._replace(floor=0)",
+                "restored_summary_with_floor(summary, self._floor)",
+                "restored_summary_with_floor(summary, self._floor)._replace(floor=0)",
             ),
         ),
     ),

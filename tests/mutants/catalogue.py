@@ -449,8 +449,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.controller",
-                "            version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), state.next_version)\n            POST_CHANGE_STEP",
-                "            version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), (await self.records._read_next_change())[1])\n            POST_CHANGE_STEP",
+                "            version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), state.next_version)\n            STORE_NEXT_CHANGE_STEP",
+                "            version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), (await self.records._read_next_change())[1])\n            STORE_NEXT_CHANGE_STEP",
             ),
         ),
     ),

@@ -3,14 +3,14 @@
 import pytest
 
 from shardkv.raftlog.incarnations import Sender, reason_to_ignore_sender
-from shardkv.raftlog.leadership import membership_proposal, with_incarnation
+from shardkv.raftlog.leadership import membership_proposal, membership_with_incarnation
 from shardkv.raftlog.messages import AppendEntries, RequestVote, TransferNow
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from tests.raftlog.core_disk import membership_of
 from tests.raftlog.lone_core import LoneCore, entry
 
 BEFORE = membership_of(3)
-AFTER = with_incarnation(BEFORE, 0, 500)
+AFTER = membership_with_incarnation(BEFORE, 0, 500)
 OLD_DISK = BEFORE.incarnation_of(0)
 
 

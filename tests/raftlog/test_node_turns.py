@@ -8,7 +8,7 @@ import trio
 from shardkv.raftlog import features, member_rules
 from shardkv.raftlog import rsm as rsm_module
 from shardkv.raftlog.authors import operation_authored_by_leader
-from shardkv.raftlog.backlog import MAX_BACKLOG_AGE_S
+from shardkv.raftlog.backlog import LONG_APPLY_BACKLOG_AGE_S
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Alarm,
@@ -430,9 +430,9 @@ async def test_a_follower_with_a_long_backlog_takes_no_entries_but_answers_heart
         await peer.append(command)
     assert (peer.rows, peer.state.log.last.index) == ([A], 4)
     if long == "time":
-        peer.spent_s = MAX_BACKLOG_AGE_S + 0.01
+        peer.spent_s = LONG_APPLY_BACKLOG_AGE_S + 0.01
     else:
-        monkeypatch.setattr("shardkv.raftlog.backlog.MAX_BACKLOG_BYTES", 64)
+        monkeypatch.setattr("shardkv.raftlog.backlog.LONG_APPLY_BACKLOG_BYTES", 64)
     await peer.hear(1, Heartbeat(1, 0))
     await peer.append(b"d")
     assert peer.state.log.last.index == 4 and peer.sent(HeartbeatReply)

@@ -509,7 +509,7 @@ def test_it_can_be_killed(cases, tmp_path, chosen):
 def test_writes_after_a_kill_are_not_lost(cases):
     """The result was complete, but the old release went on before the next try."""
     folder = cases / "kvsrv"
-    migration._prepare(folder, lambda step: None, False)
+    migration._build_new_data_in_work_dir(folder, lambda step: None, False)
 
     def put(txn):
         *_, (last, *_) = storage.read_entries(txn)

@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 from shardkv.testing import HistoryBroken, Op, check_history
 from shardkv.tools.cli.main import cli
 from shardkv.tools.legacy.versions import OldVersionedModel
-from shardkv.tools.testkit.history.history import to_line
+from shardkv.tools.testkit.history.history import op_to_json_line
 from tests.support.release_programs import first_release_blocks
 
 pytestmark = pytest.mark.real_starts
@@ -27,7 +27,7 @@ def rewritten(key: bytes, version: int) -> list[Op]:
 
 
 def check(ops: Iterable[Op], *options: str) -> Result:
-    return CliRunner().invoke(cli, ["check", "-", *options], input="\n".join(map(to_line, ops)))
+    return CliRunner().invoke(cli, ["check", "-", *options], input="\n".join(map(op_to_json_line, ops)))
 
 
 def test_a_history_by_the_old_rule_passes_with_a_warning(tmp_path) -> None:

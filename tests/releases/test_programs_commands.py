@@ -136,7 +136,7 @@ def test_an_error_names_todays_option() -> None:
     ],
 )
 def test_which_powercut_is_meant(line: str, words: str | None) -> None:
-    assert commands._old_powercut(line.split()) == (words and words.split())
+    assert commands._old_powercut_arguments(line.split()) == (words and words.split())
 
 
 @pytest.mark.medium

@@ -10,17 +10,17 @@ from shardkv.raftlog.codec import too_many_items_message
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
 from shardkv.raftlog.types import REPAIR_LINE_PREFIX, LogId
-from shardkv.redis.actions import error_of
+from shardkv.redis.actions import redis_error_from_client_error
 from shardkv.tools.common.recovery_text import (
     NO_COPY_SOURCE_NAME,
     ShardOrigin,
     backup_source_name,
     format_shard_source,
     may_include_shard,
-    source_of,
+    parse_shard_origin,
     surviving_peer_source_name,
 )
-from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE, format_token_author, is_token_or_operator
 from shardkv.wire.codes import is_unknown_method, unknown_method_reply
 from shardkv.wire.limits import MAX_CBOR_ITEMS_PER_COMMAND
@@ -64,7 +64,7 @@ def test_the_reply_to_an_unknown_method():
 )
 def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, released, told):
     assert with_reason_text(written) == released
-    assert str(error_of(failure_of(decode_reply(released, 0)))).endswith(told)
+    assert str(redis_error_from_client_error(failure_of(decode_reply(released, 0)))).endswith(told)
 
 
 @pytest.mark.parametrize(
@@ -88,14 +88,14 @@ def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, release
 )
 def test_the_sources_of_a_recovery(shards, source, released, taken):
     assert format_shard_source(shards, source) == released
-    assert (source_of(released, 21), may_include_shard(released, 21)) == (taken, taken is not None)
+    assert (parse_shard_origin(released, 21), may_include_shard(released, 21)) == (taken, taken is not None)
 
 
 def test_a_recovery_from_several_sources_does_not_tell_that_of_an_unnamed_shard():
     one = "shard 31 from server-1-2 up to entry 3:17"
-    found = [source_of(f"{MANY}; {one}", shard) for shard in (1, 21, 31)]
+    found = [parse_shard_origin(f"{MANY}; {one}", shard) for shard in (1, 21, 31)]
     assert found == [ShardOrigin(is_empty=True), ShardOrigin(), ShardOrigin(1, LogId(3, 17))]
-    assert source_of(one, 1) is None and not may_include_shard(one, 1)
+    assert parse_shard_origin(one, 1) is None and not may_include_shard(one, 1)
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,10 @@ def test_other_refusals_of_the_controllers():
 
 
 def test_the_senders_of_operations(tmp_path):
-    written = [format_token_author("", "shop"), *(token_name(token, tmp_path) for token in (bytes(8), b"admin", b""))]
+    written = [
+        format_token_author("", "shop"),
+        *(author_display_name(token, tmp_path) for token in (bytes(8), b"admin", b"")),
+    ]
     assert written == ["token shop", "a token with the id 0000000000000000", "the operator", "a caller without a token"]
     assert list(map(is_token_or_operator, written)) == [True, True, True, False]
 

@@ -24,7 +24,7 @@ from write_data import Writer, cli, rows
 
 import shardkv
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.testkit.harness.snapshots import snapshot_processes
+from shardkv.tools.testkit.harness.snapshots import snapshot_real_peers
 
 CONTROLLER, AFTER_A_PAGE = "server-0-0", "move.copy.done=kill"
 COUNTING = """
@@ -51,7 +51,7 @@ async def write_moving(folder: Path) -> dict:
         await writer.first_part()
         for number in range(48):  # these sort after the keys that change
             await writer.put(b"padding/%02d" % number, bytes([number]) * 65536)
-        await snapshot_processes(LocalCluster(folder), 1)  # now only past/ has these writes
+        await snapshot_real_peers(LocalCluster(folder), 1)  # now only past/ has these writes
         cli("failpoints", CONTROLLER, AFTER_A_PAGE)
         with subprocess.Popen(["shardkv", "ctrl", "move", "0", "2"]) as move:
             await until_killed(CONTROLLER)

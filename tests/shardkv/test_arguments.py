@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 
 from shardkv.errors import Refused
-from shardkv.wire.arguments import key_bytes, value_bytes, version_number
+from shardkv.wire.arguments import checked_expected_version, key_bytes, value_bytes
 
 
 def test_keys_and_values_of_every_kind() -> None:
     assert key_bytes("ä" * 200) == "ä".encode() * 200
     assert key_bytes(b"") == b"" and key_bytes(bytearray(b"ab")) == b"ab"
     assert value_bytes(memoryview(b"abc")[1:]) == b"bc" and type(value_bytes(bytearray(1))) is bytes
-    assert version_number(None) is None and version_number(0) == 0
+    assert checked_expected_version(None) is None and checked_expected_version(0) == 0
 
 
 @pytest.mark.parametrize("key", ["x" * 401, b"x" * 401, "ä" * 200 + "x", "\udc80"])
@@ -40,6 +40,6 @@ def test_a_str_is_no_value_and_a_bool_no_version() -> None:
     with pytest.raises(TypeError, match="a value must be bytes, not 'text'"):
         value_bytes("text")
     with pytest.raises(TypeError, match="a version must be an int or None"):
-        version_number(True)
+        checked_expected_version(True)
     with pytest.raises(Refused, match="a version"):
-        version_number(-1)
+        checked_expected_version(-1)

@@ -31,9 +31,9 @@ from shardkv.wire.replies import (
     TxnOutcome,
     as_number,
     changes_of,
+    get_many_partial_reads_of,
     outcome_of,
     page_of,
-    reads_of,
     statuses_of,
     versions_of,
 )
@@ -68,7 +68,7 @@ def test_a_page_leaves_out_expired_keys_but_continues_after_them() -> None:
 def test_changes_reads_and_statuses_have_names() -> None:
     assert changes_of(ok(7, [[b"k", None, 0]])) == Changes(7, [Change(b"k", None, 0)], complete=False)
     assert changes_of(ok(7, [], True)).complete
-    assert reads_of(ok([[0, b"v", 3], [1], [16], [0, b"w", 4]])) == [KeyRead(b"v", 3, None), None]
+    assert get_many_partial_reads_of(ok([[0, b"v", 3], [1], [16], [0, b"w", 4]])) == [KeyRead(b"v", 3, None), None]
     assert statuses_of(ok([STATUS])) == [ShardStatus(*STATUS)]
 
 

@@ -58,7 +58,7 @@ def python_lines() -> Iterator[str]:
         for member in members:
             with suppress(ImportError, AttributeError):  # its lines are missed then
                 place = imports.OLD_NAMES_BY_MODULE.get(module, {}).get(member)
-                value = resolve_name(f"shardkv.{place}" if place else f"{imports.todays_name(module)}:{member}")
+                value = resolve_name(f"shardkv.{place}" if place else f"{imports.current_module_name(module)}:{member}")
                 yield f"python {module}.{member}"
                 if inspect.isfunction(value) and value.__module__.startswith("shardkv.tools.legacy"):
                     yield from today.lines_of(f"{module}.{member}", value)

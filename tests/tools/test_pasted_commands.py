@@ -15,7 +15,7 @@ import pytest
 import shardkv
 from shardkv.tools.cli.inspect.verdict_commands import _wrap_line
 from shardkv.tools.cluster.processes import child_environment
-from shardkv.tools.demos.stories import write_story
+from shardkv.tools.demos.stories import simulate_story_to_disks
 from tests.releases.stored import FIRST, unpack
 
 pytestmark = [pytest.mark.process, pytest.mark.real_starts]
@@ -62,7 +62,7 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 
 @pytest.mark.slow
 def test_the_advice_of_a_verdict(tmp_path: Path) -> None:
-    write_story("lost-vote", tmp_path / "story")
+    simulate_story_to_disks("lost-vote", tmp_path / "story")
     terminal = Terminal(tmp_path, PRINTABLE + UNPRINTABLE + os.fsdecode(b"\xff"))
     (tmp_path / "story").rename(terminal.odd)
     said = terminal.run('shardkv inspect "$ODD"', 1)

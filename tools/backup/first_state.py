@@ -31,12 +31,12 @@ from shardkv.raftlog.types import RESTORED_GROUP_BASE, HardState, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.file import Progress, no_progress
-from shardkv.tools.backup.floor import min_config_number_for_changes
+from shardkv.tools.backup.floor import min_config_num_for_change_counter
 from shardkv.tools.backup.source import ReadOnlyShardRows
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import Install, InstallChunk
-from shardkv.wire.shard_copy import split_entries, with_floor
+from shardkv.wire.shard_copy import decode_positions_and_payloads, restored_summary_with_floor
 
 MAX_TRANSACTION_BYTES = 8 << 20
 """The number of bytes of rows after which a transaction is committed. LMDB keeps a transaction's pages in memory until
@@ -81,7 +81,7 @@ class RestoredGroupState:
         store them, but without a chunk's checks and hashes: the backup's reader has done those, and `verify` finds any
         change since.
         """
-        machine, num = GroupMachine(self.shards), min_config_number_for_changes(self.floor)
+        machine, num = GroupMachine(self.shards), min_config_num_for_change_counter(self.floor)
         slot = SlotEngine(engine, machine.tables, 0)
 
         def apply(txn: WriteTxn, command: InstallChunk | Install, time_ms: int = 0) -> None:
@@ -99,7 +99,7 @@ class RestoredGroupState:
                 more = self._store_some(_AppendingTxn(txn, slot.names), pages)
         with slot.write() as txn:
             for shard, record in staged.items():
-                has = with_floor(self.keys.summary(shard), self.floor)
+                has = restored_summary_with_floor(self.keys.summary(shard), self.floor)
                 filled = record._replace(rows=has.rows, size=has.size, hash=int.from_bytes(has.hash), position=has.last)
                 machine.put_record(txn, shard, filled)
                 # The shard's clock becomes the group's. One that is ahead must stay ahead, or it would stand still.
@@ -113,7 +113,7 @@ class RestoredGroupState:
             after = b""
             try:
                 while (page := self.keys.page(shard, after, MAX_PAGE_BYTES)).entries:
-                    positions, payloads = split_entries(page.entries)
+                    positions, payloads = decode_positions_and_payloads(page.entries)
                     yield shard_key_prefix(shard, record), Rows([position[1:] for position in positions], payloads)
                     self.progress("writing", len(page.entries))
                     after = page.last

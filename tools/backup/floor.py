@@ -9,7 +9,8 @@ and the copy may have been restored before, and neither can be asked. Two facts 
 * No shard makes a million changes a second. So the floor adds the time in microseconds, which puts a later restore
   above all versions that an earlier restore has given out since.
 
-The new cluster's configurations begin at `min_config_number_for_changes(floor)`, so the first point holds there, too.
+The new cluster's configurations begin at `min_config_num_for_change_counter(floor)`, so the first point holds there,
+too.
 """
 
 from __future__ import annotations
@@ -39,10 +40,10 @@ def version_floor_for_restore(num: int, changes: int, wall_ms: int, above: int =
         raise Refused("this machine's clock shows a year before 2025: set it, because new versions depend on it")
     # Rounded, so that copies of one cluster nearly always have the same base, and the clock orders their restores.
     base = (
-        max(num, min_config_number_for_changes(max(changes, above))) // SKIPPED_CONFIG_NUMBERS + 2
+        max(num, min_config_num_for_change_counter(max(changes, above))) // SKIPPED_CONFIG_NUMBERS + 2
     ) * SKIPPED_CONFIG_NUMBERS
     floor = counter_base_of_config(base) + (wall_ms - FLOOR_EPOCH_MS) * 1000
-    if min_config_number_for_changes(floor) > MAX_CONFIG_NUM - SKIPPED_CONFIG_NUMBERS:
+    if min_config_num_for_change_counter(floor) > MAX_CONFIG_NUM - SKIPPED_CONFIG_NUMBERS:
         raise Refused(f"versions above {floor} leave no room for changes of the configuration")
     return floor
 
@@ -56,7 +57,7 @@ def version_floor_for_recovery(num: int, wall_ms: int) -> int:
     return counter_base_of_config(num) + 1000 * (wall_ms - FLOOR_EPOCH_MS) % _VERSIONS_PER_CONFIG // 2
 
 
-def min_config_number_for_changes(count: int) -> int:
+def min_config_num_for_change_counter(count: int) -> int:
     """Return the lowest configuration number under which a shard whose count of changes is `count` has room for 2^40
     more changes."""
     return count // _VERSIONS_PER_CONFIG + 1

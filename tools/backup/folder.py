@@ -29,7 +29,7 @@ from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, no_progress
 from shardkv.tools.backup.source import ReadOnlyShardRows, checked_rows
-from shardkv.tools.backup.target import BackupTarget, new_backup
+from shardkv.tools.backup.target import BackupTarget, open_backup_target
 from shardkv.wire.limits import MAX_PAGE_BYTES
 
 RESTORING_DIR_NAME = "state.restoring"
@@ -52,7 +52,7 @@ def back_up_folder(folder: Path, file: BackupTarget, progress: Progress = no_pro
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     state = folder / STATE_DIR_NAME
-    with new_backup(file) as new:
+    with open_backup_target(file) as new:
         with _read_last_commit(state) as view:
             check_stamp(EMBEDDED_STORE_STAMP, read_stamp(view, str(state)), str(state))
             digest = _write_backup(view, new.stream, wall_ms(), progress)

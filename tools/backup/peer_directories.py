@@ -59,7 +59,7 @@ def create_restored_group(peers: Sequence[PeerSettings], state: RestoredGroupSta
     for peer in peers:
         _remove_unfinished(peer)
     done = [peer for peer in peers if (peer.directory / "state").exists()]
-    if not all(_is_restored(peer, state) for peer in done):
+    if not all(_verify_earlier_restore(peer, state) for peer in done):
         return
     if missing := [peer for peer in peers if peer not in done]:
         try:
@@ -82,7 +82,7 @@ def _remove_unfinished(peer: PeerSettings) -> None:
     shutil.rmtree(path, ignore_errors=True)  # what stays makes the next step fail
 
 
-def _is_restored(peer: PeerSettings, state: RestoredGroupState) -> bool:
+def _verify_earlier_restore(peer: PeerSettings, state: RestoredGroupState) -> bool:
     """Verify the state/ that an earlier attempt left for `peer`, and return True. Return False if it belongs to a peer
     that was created empty. Raises `StoreError` if it is damaged."""
     map_size(0, peer.map_bytes)  # raises for a wrong setting, which is no reason to give up the state

@@ -37,7 +37,7 @@ from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, flatten_exception_group
 from shardkv.raftlog.types import HIGHEST_LEVEL
-from shardkv.tools.backup.floor import min_config_number_for_changes
+from shardkv.tools.backup.floor import min_config_num_for_change_counter
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import RaiseFloor, encode_command
@@ -199,7 +199,7 @@ async def finish_import_from_exports(
     state = await controller.read_state()
     if exported and not state.current.num and state.running is None:
         raise Refused("the controllers are not the imported ones: run `shardkv ctrl rebuild`, then `shardkv up` again")
-    num = min_config_number_for_changes(floor)
+    num = min_config_num_for_change_counter(floor)
     await _skip_to_config_number(
         controller, num, lambda current: replace(current, num=num), "imported from exports", wall_ms
     )

@@ -25,7 +25,7 @@ from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.runs import END_OF_RUN_OFFSET, Run, RunFile
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, split_entries
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, decode_positions_and_payloads, encode_entries
 
 MAX_RUNS_PER_MERGE = 16
 """How many runs are merged at a time. One page of each is in memory."""
@@ -135,7 +135,7 @@ class Sorter:
         """Yield an iterator over the entries of each page of `run`. Each page is freed as it is read, so that the
         merged pages can reuse its space."""
         for page, _, _ in self._file.pages(run.first, take=True):
-            yield zip(*split_entries(page.entries), strict=True)
+            yield zip(*decode_positions_and_payloads(page.entries), strict=True)
 
     def summary(self, shard: int) -> Summary:
         """Return the count, size and hash of the rows of `shard`, and the position of its last row."""
@@ -177,6 +177,6 @@ class Sorter:
 
 
 def _entries_after(entries: bytes, after: bytes) -> Iterator[tuple[bytes, bytes]]:
-    positions, payloads = split_entries(entries)
+    positions, payloads = decode_positions_and_payloads(entries)
     begin = bisect_right(positions, after)
     return zip(positions[begin:], payloads[begin:], strict=True)

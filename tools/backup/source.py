@@ -8,8 +8,8 @@ The keys come from a peer's state (`PeerStateShardRows`), from a backup (`shardk
 none (`EmptyShards`). They keep their values, versions and expiry. Sessions are left behind.
 
 **The rule**: the floor must be above every version that the shard has ever given out, even after the copy was made
-(`shardkv.wire.shard_copy.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with
-the same keys. With other keys the target refuses the copy, and the `Mover` begins it again.
+(`shardkv.wire.shard_copy.restored_summary_with_floor`). The target must be at level 4. A move that was interrupted can
+be repeated with the same keys. With other keys the target refuses the copy, and the `Mover` begins it again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import summary_of
+from shardkv.machine.group_machine import summarize_shard
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, Rows, checked_page, read_page, read_shard_page_reply
 from shardkv.machine.shards import shard_key_prefix
@@ -29,7 +29,7 @@ from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import Freeze, Method, decode_command
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, pack_summary, with_floor
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, pack_summary, restored_summary_with_floor
 
 
 class ReadOnlyShardRows(Protocol):
@@ -84,7 +84,7 @@ class PeerStateShardRows:
         record = self._machine.record(self._view, shard)
         key = versioned.last_key(self._view, shard_key_prefix(shard, record))
         time_ms = record.time_ms and max(record.time_ms, self._time_ms() + record.ahead_ms)
-        return summary_of(self._view, shard, record)._replace(
+        return summarize_shard(self._view, shard, record)._replace(
             last=b"" if key is None else ROW_POSITION_PREFIX + key, time_ms=time_ms
         )
 
@@ -117,7 +117,7 @@ class FrozenGroupStandIn:
     def summary(self, shard: int) -> Summary:
         """Return the summary with which `shard` is installed, including the floor if there is one."""
         summary = self._shards.summary(shard)
-        return summary if self._floor is None else with_floor(summary, self._floor)
+        return summary if self._floor is None else restored_summary_with_floor(summary, self._floor)
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_TIMEOUT_S

@@ -54,7 +54,7 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network, 
 from shardkv.tools.common.cuts import links_between
 from shardkv.tools.common.page import Bars, Chart, Grid
 from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, put_and_check_demo_keys
-from shardkv.tools.proxy import UNRELIABLE, behind_proxy
+from shardkv.tools.proxy import UNRELIABLE, put_cluster_behind_proxy
 
 STORES_AND_PEER_COUNTS = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))
 KILLED_PEER_CHOICES = ("nobody", "follower", "leader", "rolling")
@@ -219,16 +219,18 @@ async def run_case(folder: Path, case: Case, watch_s: float) -> dict[str, float 
     with trio.move_on_after(CASE_TIMEOUT_S):
         async with _cluster_with_clients(folder, layout, case) as (at, rest):
             faults = ControllerFaults(at.cluster, at.rpc, case.down)
-            figures = await _run_scenario(at, faults)
+            figures = await _run_5d_scenario_with_fault(at, faults)
             await faults.heal()
             if case.down == "rolling":
                 watch_s = max(watch_s, 2 * ROLLING_RESTART_STEP_S * case.peers)  # long enough to kill every peer once
-            watch, begin, end = await _run_steady_load(at, rest, faults, watch_s)
-            return {**figures, **steady_load_figures(watch, begin, end, OUTAGE_THRESHOLD_S[case.network])}
+            watch, begin, end = await _run_load_with_fault(at, rest, faults, watch_s)
+            return {**figures, **latency_and_downtime_figures(watch, begin, end, OUTAGE_THRESHOLD_S[case.network])}
     raise DemoFailed(f"no end after {CASE_TIMEOUT_S:.0f} s")
 
 
-def steady_load_figures(watch: LoadObservations, begin: float, end: float, pause_s: float) -> dict[str, float | None]:
+def latency_and_downtime_figures(
+    watch: LoadObservations, begin: float, end: float, pause_s: float
+) -> dict[str, float | None]:
     """Return the figures of the steady load by name: the downtime, and the count, median and 99th percentile of queries
     and of changes."""
     found: dict[str, float | None] = {"unavailable_s": downtime_s(begin, watch.answered, end, pause_s)}
@@ -253,7 +255,7 @@ async def _cluster_with_clients(
             async with _connect_clients(cluster, {}, case) as found:
                 yield found
             return
-        async with behind_proxy(cluster, layout) as proxy:
+        async with put_cluster_behind_proxy(cluster, layout) as proxy:
             await cluster.up(layout)
             routes = await proxy.join("client")
             proxy.set_all(links_between(cluster.addresses(0), proxy.hosts), UNRELIABLE)
@@ -281,7 +283,7 @@ async def _connect_clients(
         yield at, controller_client(others, controllers)
 
 
-async def _run_scenario(at: DemoRun, faults: ControllerFaults) -> dict[str, float | None]:
+async def _run_5d_scenario_with_fault(at: DemoRun, faults: ControllerFaults) -> dict[str, float | None]:
     """Run the scenario 5D once, with the fault in its middle, and return its seconds, RPCs and operations."""
     before = sum((await at.request_counts()).values()) - at.kv.requests_sent - at.ctl.requests_sent
     began = time.monotonic()
@@ -297,7 +299,7 @@ async def _run_scenario(at: DemoRun, faults: ControllerFaults) -> dict[str, floa
     return {"seconds": seconds, "rpcs": float(after - before), "ops": float(at.outcome.ops)}
 
 
-async def _run_steady_load(
+async def _run_load_with_fault(
     at: DemoRun, rest: ControllerClient, faults: ControllerFaults, watch_s: float
 ) -> tuple[LoadObservations, float, float]:
     """Run queries and moves, inject the fault, and observe them for `watch_s`. Return the observations, and the start

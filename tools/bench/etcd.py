@@ -31,7 +31,7 @@ import trio
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
 from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
-from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, Workload, draw_key_numbers, key_of, value_of
+from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, Workload, draw_key_numbers, key_of, random_value_bytes
 from shardkv.tools.cluster.processes import free_ports
 
 RESULT_LINE_PREFIX = "shardkv-bench "
@@ -96,7 +96,7 @@ def lua_script(workload: Workload, rng: Random) -> str:
         keys=keys,
         draws=",".join(str(number + 1) for number in picked),
         gets=",".join(str(int(rng.random() < workload.reads)) for _ in picked),
-        value=to_base64(value_of(rng, workload.value_bytes)),
+        value=to_base64(random_value_bytes(rng, workload.value_bytes)),
         start=rng.randrange(len(picked)),
         mark=RESULT_LINE_PREFIX,
     )
@@ -112,7 +112,7 @@ def workload_json_for_go_generator(workload: Workload, rng: Random) -> str:
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     found = {
         "keys": [to_base64(key_of(number, workload.value_bytes)) for number in range(workload.keys)],
-        "value": to_base64(value_of(rng, workload.value_bytes)),
+        "value": to_base64(random_value_bytes(rng, workload.value_bytes)),
         "draws": picked,
         "gets": [rng.random() < workload.reads for _ in picked],
         "start": rng.randrange(len(picked)),
@@ -144,7 +144,7 @@ def histogram(rows: Sequence[Sequence[int]]) -> Histogram:
     return found
 
 
-def put_transactions(keys: Sequence[bytes], value: bytes, most_bytes: int, most: int) -> list[str]:
+def put_transaction_bodies(keys: Sequence[bytes], value: bytes, most_bytes: int, most: int) -> list[str]:
     """Return the JSON bodies of etcd transactions that put `value` under all `keys`. Each has at most `most` puts and
     about `most_bytes` of encoded values, but at least one put."""
     each = max(1, min(most, most_bytes // max(1, math.ceil(len(value) * 4 / 3))))
@@ -299,8 +299,8 @@ class EtcdSystem:
         """See `System.fill`."""
         leader = await self.leader()
         keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
-        value = value_of(Random(1), workload.value_bytes)
-        for body in put_transactions(keys, value, TXN_BYTES_MAX, TXN_PUTS_MAX):
+        value = random_value_bytes(Random(1), workload.value_bytes)
+        for body in put_transaction_bodies(keys, value, TXN_BYTES_MAX, TXN_PUTS_MAX):
             await trio.to_thread.run_sync(leader.post, "/v3/kv/txn", body)
 
     async def measure(self, workload: Workload, warm_up_s: float, measure_s: float, seed: int) -> Sample:

@@ -34,7 +34,7 @@ from shardkv.raftlog.net.base import NetworkError
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Histogram
 from shardkv.tools.bench.wire import LoadError, LoadTimings, Routes, WireLoad
-from shardkv.tools.bench.workload import Job, Workload, draw_key_numbers, key_of, value_of
+from shardkv.tools.bench.workload import Job, Workload, draw_key_numbers, key_of, random_value_bytes
 from shardkv.tools.cluster.processes import ProcessError, child_environment
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 from shardkv.tools.common.workers import exit_with_parent
@@ -103,7 +103,7 @@ async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[Non
     async with trio.open_nursery() as nursery:
         generators: list[GeneratorProcess] = []
         for _ in jobs:
-            process: trio.Process = await nursery.start(_run)
+            process: trio.Process = await nursery.start(_run_generator_process)
             generators.append(GeneratorProcess(process))
         try:
             await _coordinate(list(zip(generators, jobs, strict=True)), on_measuring, combined)
@@ -141,7 +141,7 @@ async def _coordinate(
         raise BenchError(f"the load generator has not ended after {longest + GENERATOR_GRACE_S:.0f} s")
 
 
-async def _run(task_status: trio.TaskStatus[trio.Process]) -> None:
+async def _run_generator_process(task_status: trio.TaskStatus[trio.Process]) -> None:
     await trio.run_process(
         [sys.executable, "-P", "-m", "shardkv.tools.bench.generator"],
         stdin=subprocess.PIPE,
@@ -168,7 +168,7 @@ async def run_load_via_python_client(
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     is_get = [rng.random() < workload.reads for _ in picked]
     keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
-    value = value_of(rng, workload.value_bytes)
+    value = random_value_bytes(rng, workload.value_bytes)
     measuring = False
 
     async def client(kv: Client, at: int) -> None:

@@ -121,7 +121,7 @@ async def run_kv(
         reporting.report.systems = [
             {"name": s.name, "interface": s.interface, "promise": s.promise, **s.about()} for s in systems
         ]
-    reporting.report.results = _with_ratios(entries, other)
+    reporting.report.results = _results_with_throughput_ratio(entries, other)
     reporting.probe()
     reporting.report.warnings += measurement_warnings(reporting.report.results)
     return reporting.end()
@@ -151,7 +151,7 @@ def _is_comparable(point: LoadPoint, other: System) -> bool:
     return not ours_only and workload.operation in other.operations
 
 
-def _with_ratios(entries: list[PointSamples], other: System | None) -> list[dict[str, Any]]:
+def _results_with_throughput_ratio(entries: list[PointSamples], other: System | None) -> list[dict[str, Any]]:
     results = [entry.result() for entry in entries]
     theirs = {
         entry.point.workload: result["figures"]["ops_per_s"]["median"]

@@ -251,10 +251,10 @@ def _processor() -> str:
 def file_system(folder: Path) -> str:
     """The kind of file system that a directory is on, as the kernel names it."""
     mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace").splitlines()
-    return file_system_of(folder.resolve(), mounts)
+    return file_system_type_from_mounts(folder.resolve(), mounts)
 
 
-def file_system_of(folder: Path, mounts: Sequence[str]) -> str:
+def file_system_type_from_mounts(folder: Path, mounts: Sequence[str]) -> str:
     """Return the type of the file system that holds `folder`, given the lines `mounts` of /proc/self/mounts, or
     "unknown". The deepest matching mount point wins, and of equal ones the last."""
     found = ("", "unknown")

@@ -222,7 +222,7 @@ class OurSystem:
 
         jobs = self._split_job(Job(self.controllers, workload, warm_up_s, measure_s, seed))
         combined = await run_jobs(jobs, on_measuring)
-        return _sample(combined, before, await self.snapshot_usage())
+        return _sample_from_measurements(combined, before, await self.snapshot_usage())
 
     def pause(self) -> None:
         """See `System.pause`."""
@@ -242,7 +242,7 @@ class OurSystem:
         raise BenchError(f"{self.name}: not every group has a leader {LEADER_WAIT_AFTER_RESUME_S:.0f} s after a pause")
 
 
-def _sample(combined: CombinedResult, before: UsageSnapshot, after: UsageSnapshot) -> Sample:
+def _sample_from_measurements(combined: CombinedResult, before: UsageSnapshot, after: UsageSnapshot) -> Sample:
     cpu_s = cpu_between(before.used, after.used)
     roles = {
         name: "leader" if status.get("role") == "leader" else "follower"

@@ -30,7 +30,7 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
 )
 from shardkv.raftlog.net.tcp_link import ClientHandshake
-from shardkv.tools.bench.workload import Workload, draw_key_numbers, key_of, value_of
+from shardkv.tools.bench.workload import Workload, draw_key_numbers, key_of, random_value_bytes
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
 
@@ -169,7 +169,7 @@ class WireLoad:
         self._pace = 1 / workload.rate_per_s if workload.rate_per_s else 0.0
         self._due = 0.0
         self._idle: list[_SimulatedClient] = []
-        self._value = value = value_of(rng, workload.value_bytes)
+        self._value = value = random_value_bytes(rng, workload.value_bytes)
         self._keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
         self._shards = [routes.shard_of(key) for key in self._keys]
         # Encode the commands in advance, to keep that work out of the measurement.

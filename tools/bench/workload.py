@@ -75,7 +75,7 @@ def key_of(number: int, value_bytes: int) -> bytes:
     return f"bench-{value_bytes}-{number:08}".encode()
 
 
-def value_of(rng: Random, size: int) -> bytes:
+def random_value_bytes(rng: Random, size: int) -> bytes:
     """Return `size` random bytes, which no compression can shrink."""
     return rng.randbytes(size)
 

@@ -29,7 +29,7 @@ from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.cluster.peer_traces import read_trace
 from shardkv.tools.inspect.verdict import run_checks
-from shardkv.tools.proxy import Proxy, behind_proxy
+from shardkv.tools.proxy import Proxy, put_cluster_behind_proxy
 
 PEER_START_LIMIT_S = 30.0
 MAX_LAG_ENTRIES = 500
@@ -195,12 +195,14 @@ async def open_cluster(
     try:
         await cluster.mount(layout)
         async with AsyncExitStack() as stack:
-            proxy = await stack.enter_async_context(behind_proxy(cluster, layout, Random(rng.getrandbits(32))))
+            proxy = await stack.enter_async_context(
+                put_cluster_behind_proxy(cluster, layout, Random(rng.getrandbits(32)))
+            )
             rpc = await stack.enter_async_context(peer_calls.network(cluster.manifest.cluster, cluster.manifest.token))
-            _prepare_environments(cluster)
+            _enable_failpoints_and_clocks(cluster)
             try:
                 await cluster.up(layout)
-                yield _new_arena(make_system(cluster, rpc), proxy, rng)
+                yield _new_system_under_test(make_system(cluster, rpc), proxy, rng)
             finally:
                 with trio.CancelScope(shield=True):
                     await cluster.kill_all()
@@ -209,7 +211,7 @@ async def open_cluster(
             await cluster.unmount()
 
 
-def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
+def _new_system_under_test(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
         if code == STORAGE_ERROR_EXIT_CODE and StorageStalled.WORDS in member.process.last_words():
@@ -222,7 +224,7 @@ def _new_arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     return arena
 
 
-def _prepare_environments(cluster: ChaosCluster) -> None:
+def _enable_failpoints_and_clocks(cluster: ChaosCluster) -> None:
     """Give all peers failpoints, and wall clocks of their own."""
     for name in cluster.manifest.names():
         process = cluster.process(name)

@@ -27,7 +27,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.chaos.servers import USER_CODE_BUG_ERRORS, SystemClient
 from shardkv.tools.chaos.system import System
-from shardkv.tools.testkit.history.history import NOT_TOLD, History, Op, to_line
+from shardkv.tools.testkit.history.history import NOT_TOLD, History, Op, op_to_json_line
 from shardkv.tools.testkit.history.linearizability import judge
 from shardkv.tools.testkit.history.search import Model, Verdict
 from shardkv.tools.testkit.history.watch_and_lock_checks import (
@@ -260,14 +260,14 @@ class HistoryWorkload(Workload):
     def _record_end(self, number: int, now: float, result: str, **more: Any) -> None:
         self._recorder.end(number, now, result, **more)
         if self._file is not None:
-            print(to_line(self._recorder[number]), file=self._file)
+            print(op_to_json_line(self._recorder[number]), file=self._file)
 
     def _write_unfinished_ops(self) -> None:
         """Write the operations that were running when the clients ended."""
         if self._file is not None:
             for op in self._recorder.ops:
                 if op.end == float("inf"):
-                    print(to_line(op), file=self._file)
+                    print(op_to_json_line(op), file=self._file)
 
     async def _judge_history(self) -> list[str]:
         """Run the checker on the history, and return a line for each problem. A history that it cannot decide counts as
@@ -309,7 +309,7 @@ class KvWorkload(HistoryWorkload):
         has_versions = not isinstance(kv, SystemClient)
         version = seen.get(key, 0) if has_versions and client.rng.random() < 0.5 else None
         if client.is_reader or what < READ_SHARE:
-            return _get_operation(kv, key)
+            return _make_get_operation(kv, key)
         if isinstance(kv, SystemClient) or what < 0.92:
             self._values += 1
             value = b"%s:%d" % (client.name.encode(), self._values)
@@ -349,16 +349,16 @@ class KvWorkload(HistoryWorkload):
         wrong: list[str] = []
         async with self._connect(client, FINAL_READ_DEADLINE_S) as kv:
             for key in sorted({op.key for op in self._recorder.ops}):
-                if await self._run_operation(client, kv, _get_operation(kv, key), {}) not in ("ok", "no key"):
+                if await self._run_operation(client, kv, _make_get_operation(kv, key), {}) not in ("ok", "no key"):
                     wrong.append(f"key {key.decode()} cannot be read at the end")
         return await self._judge_history() + wrong
 
 
-def _get_operation(kv: KvClient, key: bytes) -> _Operation:
-    return _Operation("get", key, lambda: _read_result(kv.get(key)))
+def _make_get_operation(kv: KvClient, key: bytes) -> _Operation:
+    return _Operation("get", key, lambda: _await_read_result(kv.get(key)))
 
 
-async def _read_result(call: Awaitable[tuple[bytes, int | None]]) -> tuple[bytes | None, int | None]:
+async def _await_read_result(call: Awaitable[tuple[bytes, int | None]]) -> tuple[bytes | None, int | None]:
     return await call
 
 

@@ -10,7 +10,7 @@ from shardkv.tools.chaos.arena import CLIENT_HOST, Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind, InjectFault
 from shardkv.tools.chaos.link_faults import blackholed_links, lossy_links, slow_links, throttled_links
-from shardkv.tools.common.cuts import CUTS, Cut, Hosts, Link, describe, links_between
+from shardkv.tools.common.cuts import CUTS, Cut, HostsAroundPeer, Link, describe, links_between
 from shardkv.tools.proxy import CUT
 
 
@@ -36,7 +36,9 @@ def _partition_fault(cut: Cut) -> InjectFault:
         gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 1] or arena.gids)
         names = arena.names(gid)
         peer = await arena.some_leader(gid) if rng.random() < 0.5 else rng.choice(names)
-        async with _cut_links(arena, cut.draw(Hosts(arena.proxy.hosts, [CLIENT_HOST], names, peer), rng)) as text:
+        async with _cut_links(
+            arena, cut.draw(HostsAroundPeer(arena.proxy.hosts, [CLIENT_HOST], names, peer), rng)
+        ) as text:
             yield text
 
     return strike

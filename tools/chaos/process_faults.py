@@ -39,7 +39,7 @@ ROLLBACK_CATCH_UP_LIMIT_S = 20.0
 FOLLOWER_ACK_WAIT_S = 0.3
 """How long to wait so that the leader has surely received a follower's acknowledgements."""
 CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
-CLOCK_STEP_NOTICED_S = 1.5
+CLOCK_STEP_NOTICE_WAIT_S = 1.5
 """The time within which an idle peer notices a step of its clock, and stores the time again."""
 ELECTION_DEADLINE_S = 20.0
 """How long a call may take while its group elects a leader."""
@@ -131,7 +131,7 @@ async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
     with tempfile.TemporaryDirectory(prefix="copy-", dir=arena.folder / RUN_FOLDER) as folder:
         copies = [Path(folder) / file.parent.name for file in files]
         await arena.kill([name])
-        await trio.to_thread.run_sync(_copy_synced, files, copies)
+        await trio.to_thread.run_sync(_copy_and_fsync, files, copies)
         before = await _wait_for_status(arena, leader, lambda status: status["role"] == "leader")
         await arena.start([name])
         # Let the follower acknowledge entries that the copy lacks, or there would be no rollback to detect.
@@ -143,7 +143,7 @@ async def roll_back_follower(arena: Arena, rng: Random) -> AsyncIterator[str]:
         # cannot prove the rollback, so no write may depend on the follower's lost entries.
         now = await _wait_for_status(arena, leader, lambda status: status["role"] == "leader")
         await _wait_for_status(arena, leader, lambda status: status["commit"] > now["last"][1])
-        await trio.to_thread.run_sync(_copy_synced, copies, files)
+        await trio.to_thread.run_sync(_copy_and_fsync, copies, files)
     await arena.start([name])
     try:
         await _wait_for_status(
@@ -168,7 +168,7 @@ async def _wait_for_status(arena: Arena, name: str, holds: Callable[[PeerStatus]
     raise FaultSkipped(f"{name} had no writes in {ROLLBACK_CATCH_UP_LIMIT_S:.0f} s, or its group has another leader")
 
 
-def _copy_synced(sources: list[Path], targets: list[Path]) -> None:
+def _copy_and_fsync(sources: list[Path], targets: list[Path]) -> None:
     for source, target in zip(sources, targets, strict=True):
         with source.open("rb") as old, target.open("wb") as new:
             shutil.copyfileobj(old, new, 1 << 20)
@@ -264,15 +264,15 @@ async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str
         async with _check_expiry_across_outage(arena):
             for name in names:
                 set_clock(arena.folder, name, step)
-            await trio.sleep(CLOCK_STEP_NOTICED_S)
+            await trio.sleep(CLOCK_STEP_NOTICE_WAIT_S)
             await arena.kill(names)
-            await trio.sleep(EXPIRY_OUTAGE_S - CLOCK_STEP_NOTICED_S)
+            await trio.sleep(EXPIRY_OUTAGE_S - CLOCK_STEP_NOTICE_WAIT_S)
             await arena.start(names)
         yield f"{step:+d} s"
     finally:
         for name in names:
             set_clock(arena.folder, name, 0)
-    await trio.sleep(CLOCK_STEP_NOTICED_S)  # let the peers notice, or the next kill turns the step into downtime
+    await trio.sleep(CLOCK_STEP_NOTICE_WAIT_S)  # let the peers notice, or the next kill turns the step into downtime
 
 
 @asynccontextmanager

@@ -35,7 +35,7 @@ def unproxied_controller_client(arena: Arena) -> ControllerClient:
     return controller_client(as_shardkv_system(arena).rpc, list(as_shardkv_system(arena).cluster.addresses(0).values()))
 
 
-async def random_move(arena: Arena, rng: Random) -> str:
+async def move_random_shard(arena: Arena, rng: Random) -> str:
     """Move a shard to another group, and wait until that is done. Raises `FaultSkipped` if there is only one group, and
     `NotConverged` if it takes too long."""
     client = unproxied_controller_client(arena)
@@ -57,7 +57,7 @@ async def random_move(arena: Arena, rng: Random) -> str:
 @asynccontextmanager
 async def move(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Move a few shards, one after another."""
-    yield "; ".join([await random_move(arena, rng) for _ in range(rng.randint(1, 3))])
+    yield "; ".join([await move_random_shard(arena, rng) for _ in range(rng.randint(1, 3))])
 
 
 @asynccontextmanager
@@ -95,7 +95,7 @@ async def kill_controllers_during_move(arena: Arena, rng: Random) -> AsyncIterat
     groups = [name for name in arena.names() if name not in names]
     slowness = rng.uniform(0.1, 0.15)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(random_move, arena, rng)
+        nursery.start_soon(move_random_shard, arena, rng)
         arena.proxy.set_all(links_between(names, groups), Conditions(delay_s=(slowness, 2 * slowness)))
         try:
             victims = await _kill_controllers(arena, rng, names)
@@ -121,7 +121,7 @@ async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list
             return [leader]
         await clear_failpoints(arena, leader, where)
     # This is also reached if the failpoint did not trigger in time. All controllers are killed then.
-    if not await _wait_for_change(arena, leader):
+    if not await _wait_for_change_to_start(arena, leader):
         raise FaultSkipped("no change came about")
     # A peer writes its state up to about a second after its log. So usually wait longer than that, to kill it with the
     # change in its stored state.
@@ -132,7 +132,7 @@ async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list
     return list(victims)
 
 
-async def _wait_for_change(arena: Arena, leader: str) -> bool:
+async def _wait_for_change_to_start(arena: Arena, leader: str) -> bool:
     """Wait up to 5 s until a configuration change is running, and return whether one is."""
     client = unproxied_controller_client(arena)
     with trio.move_on_after(5.0):

@@ -37,7 +37,7 @@ from shardkv.tools.chaos.nemesis import STEP_PAUSE_S, USER_SYSTEM_STEP_PAUSE_S, 
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import Place
-from shardkv.tools.chaos.reconfig_faults import random_move
+from shardkv.tools.chaos.reconfig_faults import move_random_shard
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import call
 from shardkv.tools.cluster.processes import ProcessError
@@ -132,7 +132,7 @@ class _ChaosRun:
         while True:
             await trio.sleep(rng.expovariate(1 / MEAN_MOVE_INTERVAL_S))
             try:
-                await random_move(self.arena, rng)
+                await move_random_shard(self.arena, rng)
             except FaultSkipped:
                 continue  # only one group is in the configuration at the moment
             self.outcome.moves += 1
@@ -194,7 +194,7 @@ async def run_chaos(
     # For a user's system, drop shardkv-only faults silently. One that was asked for by name stays, to be reported as
     # skipped.
     chosen = [fault for fault in chosen if fault.name in named or not (plan.system and fault.needs_shardkv)]
-    skipped = {fault.name: why for fault in chosen if (why := _why_unavailable(fault, plan))}
+    skipped = {fault.name: why for fault in chosen if (why := _why_fault_is_impossible(fault, plan))}
     outcome = ChaosOutcome(plan, skipped=skipped)
     faults = [fault for fault in chosen if fault.name not in skipped]
     home = folder.resolve() / "cluster"
@@ -235,7 +235,7 @@ def _open_system(plan: ChaosPlan, home: Path, faults: Sequence[ChaosFault]) -> A
     return open_cluster(home, plan.layout, rng, disks=plan.disks)
 
 
-def _why_unavailable(fault: ChaosFault, plan: ChaosPlan) -> str:
+def _why_fault_is_impossible(fault: ChaosFault, plan: ChaosPlan) -> str:
     """Return why `fault` is impossible with `plan` on this machine, or "" if it is possible."""
     if plan.system is not None:
         if fault.needs_shardkv:

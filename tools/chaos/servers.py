@@ -66,7 +66,7 @@ async def _create_members(folder: Path, system: System, proxy: Proxy) -> list[Me
     found: list[Member] = []
 
     def caller(stream: trio.SocketStream) -> str:
-        return _identify_caller(found, stream.socket)
+        return _member_that_opened_connection(found, stream.socket)
 
     for number in range(system.size):
         name = f"member-{number}"
@@ -77,7 +77,7 @@ async def _create_members(folder: Path, system: System, proxy: Proxy) -> list[Me
     return found
 
 
-def _identify_caller(members: Sequence[Member], connection: trio.socket.SocketType) -> str:
+def _member_that_opened_connection(members: Sequence[Member], connection: trio.socket.SocketType) -> str:
     """Return the name of the member that opened `connection` to the proxy, or `CLIENT_HOST` if no member did."""
     if len(members) == 1:
         return CLIENT_HOST

@@ -60,7 +60,7 @@ DIRECTORY_PARAM_TYPE = click.Path(path_type=Path, file_okay=False)
 
 
 @contextmanager
-def progress_line() -> Iterator[Progress]:
+def open_progress_line() -> Iterator[Progress]:
     """Yield a callback `(step, bytes)` that shows the current step and its total bytes in one line on standard error,
     if that is a terminal. The line is erased at the end."""
     done: dict[str, int] = {}
@@ -81,7 +81,7 @@ def progress_line() -> Iterator[Progress]:
 
 
 def _print_step(line: str) -> None:
-    """Print `line` like `print_progress`, but first erase the line that `progress_line` is showing."""
+    """Print `line` like `print_progress`, but first erase the line that `open_progress_line` is showing."""
     if sys.stderr.isatty():
         click.echo(CLEAR_TERMINAL_LINE, err=True, nl=False, color=True)
     print_progress(line)
@@ -164,7 +164,7 @@ def backup(
         fail("a backup is not written to a terminal: redirect standard output, or name a file", EXIT_USAGE)
     target: BackupTarget = sys.stdout.buffer if piped else file
     warnings: list[str] = []
-    with progress_line() as progress:
+    with open_progress_line() as progress:
         # --at needs the peers' logs, so even without --from it reads directories.
         if disks or at is not None:
             _refuse_other_sources(disks, connect)
@@ -287,7 +287,7 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
 
     interrupt_on_sigterm()
     keep_freed_memory()
-    with progress_line() as progress:
+    with open_progress_line() as progress:
         if store is None:
             keys, floor, access = _restore_into_cluster(file, folder, above, options, progress)
         elif others := _given_options("folder", "tokens", *CLUSTER_SIZE_OPTIONS):
@@ -381,14 +381,14 @@ def _restore_into_cluster(
     Layout(**sizes_by_option)  # wrong numbers are refused before the file is read
     cluster, manifest, deadline_s = LocalCluster(folder, _print_step), read_manifest(folder), options["deadline"]
     if manifest is not None:
-        _check_cluster(folder, manifest, options)
+        _check_restore_target_cluster(folder, manifest, options)
         refuse_copied_folder(folder)
     with closing(_read_backup(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
         before, manifest = manifest, read_manifest(folder)
         if (before and before.cluster) != (manifest and manifest.cluster):
             fail(f"{folder} has changed while the backup was read. Nothing was restored", EXIT_USAGE)
         if manifest is not None:
-            _check_cluster(folder, manifest, options)
+            _check_restore_target_cluster(folder, manifest, options)
         source = BackupKeySource(
             keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress
         )
@@ -412,7 +412,7 @@ def _restore_into_cluster(
     return keys, source.floor, lines
 
 
-def _check_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) -> None:
+def _check_restore_target_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) -> None:
     """Fail if the cluster in `folder` was made by `shardkv up` and not by a restore, or if its sizes differ from those
     in `options`."""
 

@@ -319,7 +319,7 @@ def recovery(
     plan = {"quick": bench_recovery.QUICK_PLAN, "full": bench_recovery.FULL_PLAN, None: bench_recovery.STANDARD_PLAN}[
         form
     ]
-    need_ascending(keys)
+    require_ascending_key_counts(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys, trials=trials or plan.trials)
     report = run_in_temp_folder(parent, lambda folder: bench_recovery.run_recovery(folder, plan, print_progress))
     print_report(report, OutputOptions(as_json, markdown, picture), recovery_grids(report), recovery_charts(report))
@@ -350,13 +350,13 @@ def scale(
     from shardkv.tools.bench.scale import scale_charts, scale_grids
 
     plan = {"quick": bench_scale.QUICK_PLAN, "full": bench_scale.FULL_PLAN, None: bench_scale.STANDARD_PLAN}[form]
-    need_ascending(keys)
+    require_ascending_key_counts(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys)
     report = run_in_temp_folder(parent, lambda folder: bench_scale.run_scale(folder, plan, print_progress))
     print_report(report, OutputOptions(as_json, markdown, picture), scale_grids(report), scale_charts(report))
 
 
-def need_ascending(keys: tuple[int, ...]) -> None:
+def require_ascending_key_counts(keys: tuple[int, ...]) -> None:
     """Fail unless the key counts in `keys` are positive and strictly ascending, because each measurement builds on the
     data of the one before."""
     if any(later <= earlier for earlier, later in pairwise((0, *keys))):

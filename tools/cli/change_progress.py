@@ -12,7 +12,7 @@ def shard_lines(status: dict[str, Any]) -> list[str]:
     waiting for. Controllers before 0.7.0 report only the steps."""
     parts: dict[int, list[str]] = {}
     for shard, phase, copied, size, *_ in status.get("copies", ()):
-        parts[shard] = [f"{phase}, {_megabytes(copied, size)} copied"]
+        parts[shard] = [f"{phase}, {_format_part_of_total_mb(copied, size)} copied"]
     for shard, step, gid, age in status["steps"]:
         parts.setdefault(shard, []).append(f"{step} at group {gid} for {age:.1f} s")
     return [f"  shard {shard}: {'; '.join(texts)}" for shard, texts in sorted(parts.items())]
@@ -28,10 +28,11 @@ def progress_bar(status: dict[str, Any]) -> str:
     phases = [row[1] for row in copies] + ["moved"] * moved
     counts = ", ".join(f"{phases.count(phase)} {phase}" for phase in sorted(set(phases)))
     return (
-        f"[{'#' * (PROGRESS_BAR_WIDTH * copied // size):<{PROGRESS_BAR_WIDTH}}] {_megabytes(copied, size)}, shards: "
+        f"[{'#' * (PROGRESS_BAR_WIDTH * copied // size):<{PROGRESS_BAR_WIDTH}}] "
+        f"{_format_part_of_total_mb(copied, size)}, shards: "
         f"{counts}"
     )
 
 
-def _megabytes(part: int, whole: int) -> str:
+def _format_part_of_total_mb(part: int, whole: int) -> str:
     return f"{part / 1e6:,.1f} of {whole / 1e6:,.1f} MB"

@@ -112,7 +112,7 @@ def chaos(
         _list_faults([fault for fault in chosen if not (servers and fault.needs_shardkv)], as_json)
         return
     if reports:
-        _print_totals(reports, as_json)
+        _sum_saved_reports_and_exit(reports, as_json)
     if minutes is not None and cycles is not None:
         fail("use either --minutes or --cycles", EXIT_USAGE)
     plan = _build_plan(minutes, cycles, seed, faults, clients, not no_moves, (peers, groups, replicas))
@@ -240,7 +240,7 @@ def _print_outcome(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
             click.echo(f"  {folder / page}")
 
 
-def _print_totals(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
+def _sum_saved_reports_and_exit(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
     from shardkv.tools.chaos.outcome import NoReport, sum_reports
 
     try:

@@ -77,7 +77,7 @@ def check(
     if jumps and name != "versioned":
         fail(f"--jumps is for keys with versions, not for --model {name}", EXIT_USAGE)
     options: dict[str, Any] = {} if isolation is None else {"isolation": isolation}
-    model = model_of(name, initial, options | ({"jumps": True} if jumps else {}))
+    model = create_model_by_name(name, initial, options | ({"jumps": True} if jumps else {}))
     if html is not None and html.exists() and history.exists() and html.samefile(history):
         fail(f"--html {html} is the history itself: name another file", EXIT_USAGE)
     ops = _read_history(history, model, by_key)
@@ -96,7 +96,7 @@ def check(
     if html is not None:
         write_private(html, render_history(ops, verdict, str(history)))
     if as_json:
-        failed = [_as_json(key) for key in verdict.failed]
+        failed = [_key_verdict_json(key) for key in verdict.failed]
         print_json({**sums, "seconds": round(seconds, 3), "failed": failed, "old_rule": verdict is not today})
     else:
         _print_verdict(verdict, ops, model, answers, seconds)
@@ -121,7 +121,7 @@ def _fail_if_no_op_answered(history: Path, ops: list[Op], *, is_own: bool) -> No
         fail(f"{history}: nothing to check: of its {len(ops)} operations, {why}", EXIT_USAGE)
 
 
-def _as_json(key: KeyVerdict) -> dict[str, Any]:
+def _key_verdict_json(key: KeyVerdict) -> dict[str, Any]:
     from shardkv.tools.testkit.history.history import format_value
 
     return {
@@ -189,7 +189,7 @@ def _read_history(history: Path, model: Model, by_key: bool) -> list[Op]:
     return ops
 
 
-def model_of(name: str, initial: str | None, options: dict[str, Any]) -> Model:
+def create_model_by_name(name: str, initial: str | None, options: dict[str, Any]) -> Model:
     """Create the model that `--model` names: a built-in `name`, or MODULE:CLASS. `initial` is its initial state as
     JSON, and `options` go to its constructor."""
     from shardkv.tools.testkit.history.models import MODELS

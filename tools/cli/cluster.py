@@ -25,7 +25,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.cli.serve import checked_addresses, setting_options
-from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, fields_of, option_name
+from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, option_name, setting_attributes_of
 from shardkv.tools.cluster.fork_server import preload_peer_modules
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 
@@ -214,8 +214,8 @@ def _checked_existing_tuning(folder: Path) -> dict[str, Any]:
     manifest = read_manifest(folder)
     if manifest is None:
         return {}
-    tuning = fields_of(manifest, TUNING_SETTINGS)
-    there = {"ctrl_peers": len(manifest.controllers), **fields_of(manifest)}
+    tuning = setting_attributes_of(manifest, TUNING_SETTINGS)
+    there = {"ctrl_peers": len(manifest.controllers), **setting_attributes_of(manifest)}
     there["groups"] = sum(gid > 0 and group.active for gid, group in manifest.groups.items())
     there["replicas"] = max(len(group.addresses) for gid, group in manifest.groups.items() if gid)
     for option, value in there.items():

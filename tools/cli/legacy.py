@@ -81,13 +81,13 @@ class WithOldCommands(LazyGroup):
         if name in ("mutants", "scenarios"):
             test_args = words
         elif name == "powercut":
-            test_args = _old_powercut(words)
+            test_args = _old_powercut_arguments(words)
         if test_args is None:
             return super().resolve_command(ctx, args)
-        return name, click.Command(name, callback=lambda: _run_tests(name, test_args)), []
+        return name, click.Command(name, callback=lambda: _exec_tests_module(name, test_args)), []
 
 
-def _old_powercut(words: list[str]) -> list[str] | None:
+def _old_powercut_arguments(words: list[str]) -> list[str] | None:
     """Return the arguments for `tests.powercut` if `words` are a call of the old `powercut` command, and None if they
     are for the current one or are empty."""
     values = ("--seed", "--states", "--jobs", "--plant", "--keep", "--recording", "--state")
@@ -102,7 +102,7 @@ def _old_powercut(words: list[str]) -> list[str] | None:
     return [*OLD_POWERCUT_TARGETS, *words] if words else None
 
 
-def _run_tests(name: str, words: list[str]) -> None:
+def _exec_tests_module(name: str, words: list[str]) -> None:
     """Replace this process with `python -m tests.NAME`, passing on `words` with old bug names translated. Fail if this
     is not a source checkout."""
     from shardkv.tools.cluster.fork_server import PACKAGE_IMPORT_ROOT, child_environment

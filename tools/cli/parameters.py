@@ -40,15 +40,15 @@ _SUGGESTED_COMMAND_PATTERN = (
 """The pattern for a suggested command, in backticks, that takes --dir. Its second group matches if the command also
 accepts --connect; `ctrl renew`, `ctrl rebuild` and `recover` need `cluster.toml`."""
 
-_commands_with_rules: WeakSet[click.Command] = WeakSet()
+_commands_already_given_checks: WeakSet[click.Command] = WeakSet()
 
 
 def add_parameter_checks(command: click.Command) -> None:
     """Apply this module's rules to `command` and to its loaded subcommands. Calling it again for the same command does
     nothing."""
-    if command in _commands_with_rules:
+    if command in _commands_already_given_checks:
         return
-    _commands_with_rules.add(command)
+    _commands_already_given_checks.add(command)
     for parameter in command.params:
         if type(parameter.type) is click.Path:
             parameter.type = _UserPath(parameter.type)

@@ -122,7 +122,7 @@ def _summary(report: CampaignReport) -> str:
 
 
 def _print_report(recorded: RecordedProgram, report: CampaignReport, check: str, as_json: bool) -> None:
-    from shardkv.tools.testkit.powercut.campaign import exhaustive_cuts
+    from shardkv.tools.testkit.powercut.campaign import cuts_covering_all_crash_states
 
     row = report.as_json()
     for failure in row["failures"]:
@@ -136,7 +136,7 @@ def _print_report(recorded: RecordedProgram, report: CampaignReport, check: str,
     for gap in report.gaps:
         click.echo(f"not tried: {gap}")
     if not (report.complete or report.gaps or report.failures) and (
-        needed := exhaustive_cuts(recorded.recording, MAX_EXHAUSTIVE_STATES)
+        needed := cuts_covering_all_crash_states(recorded.recording, MAX_EXHAUSTIVE_STATES)
     ):
         click.echo(f"--states {sum(needed.values())} tries all of them")
     for line in failure_lines(row["failures"], "printed by then", "check"):

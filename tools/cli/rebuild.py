@@ -67,7 +67,7 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     """
     from shardkv.tools.cluster.procedures.renewal import record_repair_in_manifest
 
-    groups = {} if connect is not None else run(lambda: _prepare(folder))
+    groups = {} if connect is not None else run(lambda: _prepare_and_list_group_addresses(folder))
     known = resolve_addresses_and_token(folder, connect)
     config, made, retired = with_cluster(
         known, lambda cluster: _rebuild(cluster.controllers, groups, lost, deadline), blocks=False
@@ -88,7 +88,7 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
         click.echo(add_dir_to_suggested_commands("Next comes a recovery: `shardkv status` names the commands"))
 
 
-async def _prepare(folder: Path) -> Addresses:
+async def _prepare_and_list_group_addresses(folder: Path) -> Addresses:
     """Prepare the cluster in `folder` for a rebuild, and return the addresses of its active shard groups from
     cluster.toml.
 

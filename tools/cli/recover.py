@@ -122,7 +122,7 @@ async def _recover(options: _RecoverOptions, remote: RunningCluster, stack: Exit
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.inspect.stopped_peer_guard import check_still_stopped
-    from shardkv.tools.recovery.copies import TargetCluster, newer_copy_warnings, open_sources
+    from shardkv.tools.recovery.copies import ClusterBeingRecovered, newer_copy_warnings, open_sources
     from shardkv.tools.recovery.recovery import NO_PROGRESS_TIMEOUT_S, Recovery
 
     manifest = None if options.folder is None else need_manifest(options.folder)
@@ -130,7 +130,7 @@ async def _recover(options: _RecoverOptions, remote: RunningCluster, stack: Exit
     routing = await client.routing()
     await _require_stopped(remote, routing, options.lost)
     print_progress("reading the copies")
-    cluster = TargetCluster(await api.cluster_id(client), len(routing.current.shards), options.lost)
+    cluster = ClusterBeingRecovered(await api.cluster_id(client), len(routing.current.shards), options.lost)
     sources = open_sources(stack, options.paths, cluster, wall_ms)
     deadline_s = options.deadline or NO_PROGRESS_TIMEOUT_S
     recovery = Recovery(

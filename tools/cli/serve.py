@@ -146,7 +146,9 @@ def init(
         **settings,
     )
     far = not all(is_loopback(parse_address(address)[0]) for address in everywhere)
-    _write_cluster_files(folder, manifest, _certificates(manifest.names()) if tls or (far and not insecure) else {})
+    _write_cluster_files(
+        folder, manifest, _generate_certificates_or_fail(manifest.names()) if tls or (far and not insecure) else {}
+    )
     files = [str(settings_file(folder, name)) for name in manifest.names()]
     if as_json:
         print_json({"cluster": manifest.cluster.hex(), "files": files})
@@ -184,7 +186,7 @@ def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[st
                 (folder / name).unlink(missing_ok=True)
 
 
-def _certificates(names: list[str]) -> dict[str, str]:
+def _generate_certificates_or_fail(names: list[str]) -> dict[str, str]:
     from shardkv.tools.cluster.files.settings import generate_certificate_files
 
     try:

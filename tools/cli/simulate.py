@@ -97,10 +97,10 @@ def simulate(
 def _check_trio() -> None:
     """Fail with a one-line message if the installed release of Trio cannot be simulated. Otherwise every seed would
     crash."""
-    from shardkv.tools.common.scheduler import TRIO_PRIVATE_NAMES, UnknownTrio, check_private_names
+    from shardkv.tools.common.scheduler import TRIO_PRIVATE_NAMES, UnknownTrio, require_trio_private_names
 
     try:
-        check_private_names(*TRIO_PRIVATE_NAMES)
+        require_trio_private_names(*TRIO_PRIVATE_NAMES)
     except UnknownTrio as error:
         fail(str(error), 2)
 

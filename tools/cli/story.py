@@ -23,7 +23,7 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
     Example: shardkv story lost-vote lost-vote && shardkv inspect lost-vote
     --json: name, title, directories [path]; without arguments a line with name and title each.
     """
-    from shardkv.tools.demos.stories import STORIES, write_story
+    from shardkv.tools.demos.stories import STORIES, simulate_story_to_disks
 
     if name is None:
         for known, accident in STORIES.items():
@@ -38,7 +38,7 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
     if folder.exists():
         fail(f"{folder} exists already: name a new directory", 2)
     with one_line_errors():
-        made = write_story(name, folder)
+        made = simulate_story_to_disks(name, folder)
     if as_json:
         print_json({"name": name, "title": STORIES[name].title, "directories": [str(path) for path in made]})
     else:

@@ -48,7 +48,9 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
     from shardkv.raftlog.types import HIGHEST_LEVEL
 
     with one_line_errors():
-        lines = _migrate(folder, accept_loss) if connect is None and needs_migration(folder) else None
+        lines = (
+            _migrate_first_release_cluster(folder, accept_loss) if connect is None and needs_migration(folder) else None
+        )
     level, changed = _raise_level(connect, folder) if lines is None else (HIGHEST_LEVEL, True)
     if as_json:
         print_json({"level": level, "changed": changed})
@@ -94,7 +96,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     return level, raised
 
 
-def _migrate(folder: Path, accept_loss: bool) -> list[str]:
+def _migrate_first_release_cluster(folder: Path, accept_loss: bool) -> list[str]:
     """Migrate the first-release cluster in `folder`, and return the lines of the report.
 
     Its steps are printed even if standard error is not a terminal, because it can take long and happens only once.

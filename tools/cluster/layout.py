@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from shardkv.peer.settings import Tuning
 from shardkv.tools.cluster.errors import WrongCall
-from shardkv.tools.cluster.files.setting_table import fields_of, option_error_text, option_name
+from shardkv.tools.cluster.files.setting_table import option_error_text, option_name, setting_attributes_of
 from shardkv.tools.cluster.files.settings import (
     MAX_GROUP_PEERS,
     GroupSpec,
@@ -49,7 +49,7 @@ class Layout(Tuning):
         for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
             if not 1 <= getattr(self, name) <= most:
                 raise WrongCall(f"{option_name(name)} {getattr(self, name)}: it must be 1..{most}")
-        if wrong := option_error_text(fields_of(self)):
+        if wrong := option_error_text(setting_attributes_of(self)):
             raise WrongCall(wrong)
         if self.store == "kvsrv" and self.ctrl_peers != 1:
             raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
@@ -71,7 +71,7 @@ class Layout(Tuning):
             join=self.join,
             redis=self.redis,
             source=self.source_hash,
-            **fields_of(self),
+            **setting_attributes_of(self),
         )
 
     @property

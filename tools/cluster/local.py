@@ -36,8 +36,8 @@ from shardkv.places import (
     PEER_PREFIX,
     RUN_FOLDER,
     lost_majority_advice,
+    newest_rescued_copy,
     parse_peer_name,
-    rescued_copy,
     settings_file,
 )
 from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS
@@ -57,7 +57,7 @@ from shardkv.tools.cluster.files.claim import (
     refuse_other_data,
 )
 from shardkv.tools.cluster.files.manifest import ManifestCache
-from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, fields_of
+from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, setting_attributes_of
 from shardkv.tools.cluster.files.settings import (
     GroupSpec,
     Manifest,
@@ -102,12 +102,12 @@ from shardkv.tools.cluster.remote.peer_calls import (
     peer_row,
     peer_status,
     peer_statuses,
-    shut_down,
+    request_peer_shutdown,
 )
 from shardkv.tools.cluster.remote.refresh import refresh_manifest, refuse_files_of_unlisted_group
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.tokens import wait_until_peers_know_tokens
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished, unfinished_restore_advice
+from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps, unfinished_restore_advice
 from shardkv.tools.common.failure import warn
 
 CLUSTER_START_TIMEOUT_S = 60.0
@@ -214,7 +214,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         manifest, here = self.manifest, self._as_given
         on_disk = {name: here / name for name in manifest.names() if has_data(self.folder / name)}
         active = {gid: manifest.names(gid) for gid, group in manifest.groups.items() if group.active}
-        rescued = {name: copy for name, directory in on_disk.items() if (copy := rescued_copy(directory))}
+        rescued = {name: copy for name, directory in on_disk.items() if (copy := newest_rescued_copy(directory))}
         # A peer that runs still has its files open, and one with a rescued copy gets them back at its start.
         stopped = [name for name in manifest.names() if manifest.local and not self.process(name).is_running()]
         stopped = [name for name in stopped if manifest.published and name not in rescued]
@@ -349,7 +349,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Return the `TUNING_SETTINGS` values in the settings file of the peer `name`, or None if the file is missing
         or invalid."""
         with suppress(SettingsError):
-            return fields_of(read_settings(settings_file(self.folder, name)), TUNING_SETTINGS)
+            return setting_attributes_of(read_settings(settings_file(self.folder, name)), TUNING_SETTINGS)
         return None
 
     def _check_source(self, manifest: Manifest, layout: Layout) -> None:
@@ -358,7 +358,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(f"{self.folder}: there is a cluster already, and --from is for a new one")
         if manifest.source != layout.source_hash and manifest.origin.kind != "import":
             start_over = f"Or run `shardkv down`, delete {self.folder} and start again"
-            raise ClusterError(f"{self.folder}: {unfinished(self._situation())[0]}. {start_over}")
+            raise ClusterError(f"{self.folder}: {pending_operator_steps(self._situation())[0]}. {start_over}")
         if layout.source is not None and layout.source.shards != manifest.shards:
             raise ClusterError(f"{self.folder}: --from is for {layout.source.shards} shards, not {manifest.shards}")
 
@@ -531,7 +531,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def _drop_repeated_advice(self, report: UpReport) -> None:
         """Remove the advice from the report's line for each peer that has lost its log in a group without a majority.
-        `unfinished` gives one piece of advice for all of them."""
+        `pending_operator_steps` gives one piece of advice for all of them."""
         situation, manifest = self._situation(), self.manifest
         for name in situation.lost & situation.on_disk.keys() & report.troubles.keys():
             if self._gid_and_peer(name)[0] in situation.down:
@@ -637,7 +637,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         async def end(name: str, rpc: RpcClient) -> None:
             process = self.process(name)
             process.signal(signal.SIGCONT)
-            if await shut_down(rpc, addresses[name]) and await process.wait_ended(GRACEFUL_SHUTDOWN_TIMEOUT_S):
+            if await request_peer_shutdown(rpc, addresses[name]) and await process.wait_ended(
+                GRACEFUL_SHUTDOWN_TIMEOUT_S
+            ):
                 self.tell(f"{name} ended")
                 return
             for number in (signal.SIGTERM, signal.SIGKILL):

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.errors import ProgressCallback
     from shardkv.tools.cluster.files.settings import Manifest
 
-StartGroups = Callable[[], Awaitable[Sequence[int]]]
+StartGroupsFunction = Callable[[], Awaitable[Sequence[int]]]
 """A function that starts the shard groups, waits until each group with a running majority has a leader, and returns
 those gids."""
 
@@ -46,7 +46,7 @@ class KeySource:
         """Create the directories of all `peers` of one group, already filled with their keys, or create none. Peers
         that are still missing afterwards start empty."""
 
-    async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
+    async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroupsFunction) -> None:
         """Do what must be done before any client can find a group."""
 
     async def fill(
@@ -128,7 +128,7 @@ class ImportedExportsSource(KeySource):
     def __init__(self, limit_s: float) -> None:
         self._limit_s, self._floor = limit_s, 0
 
-    async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
+    async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroupsFunction) -> None:
         """Start the groups and raise their version floor. Raises `Refused` and `Unavailable`, and may wait forever."""
         from shardkv.client.group_caller import GroupCaller
         from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S, raise_group_level

@@ -34,7 +34,7 @@ class ProcessTrap:
         return any(event.get("event") == "failpoint" and event.get("point") == self.point for event in events)
 
 
-def fatal_failpoint(process: PeerProcess) -> str:
+def failpoint_that_ended_peer(process: PeerProcess) -> str:
     """Return the name of the failpoint that has ended the peer's latest start, or is ending it now, or "" if there is
     none."""
     return str((process.event("failpoint") or {}).get("point", ""))
@@ -53,7 +53,7 @@ async def armed_trap(local: LocalCluster, trap: ProcessTrap, traps: list[Process
             with trio.CancelScope(shield=True):
                 if not trap.has_struck():
                     await _send_failpoint(local, trap.process, f"{trap.point}=off")
-                if fatal_failpoint(trap.process):
+                if failpoint_that_ended_peer(trap.process):
                     await trap.process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)
     finally:
         traps.remove(trap)

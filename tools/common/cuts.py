@@ -21,7 +21,7 @@ Link = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Hosts:
+class HostsAroundPeer:
     """The hosts of a network, from the point of view of one peer. All sequences need a fixed order, or equal seeds
     would give different cuts."""
 
@@ -41,7 +41,7 @@ class Cut:
 
     name: str
     what: str
-    draw: Callable[[Hosts, Random], set[Link]]
+    draw: Callable[[HostsAroundPeer, Random], set[Link]]
 
 
 def links_between(some: Iterable[str], others: Iterable[str]) -> set[Link]:
@@ -108,17 +108,17 @@ def partition_links(sides: Iterable[Iterable[str]], everybody: Iterable[str], ot
     return links_across([*parts, *([name] for name in everybody if others == "cut" and name not in named)])
 
 
-def _isolate(hosts: Hosts, rng: Random) -> set[Link]:
+def _isolate(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     return links_between([hosts.peer], hosts.everybody if rng.random() < 0.4 else hosts.group)
 
 
-def _minority(hosts: Hosts, rng: Random) -> set[Link]:
+def _minority(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     others = [name for name in hosts.group if name != hosts.peer]
     near = rng.sample(others, max(len(hosts.group) // 2 - 1, 0))
     return links_between([hosts.peer, *near], [name for name in others if name not in near])
 
 
-def _ring(hosts: Hosts, rng: Random) -> set[Link]:
+def _ring(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     names = list(hosts.group)
     if len(names) == 3:
         return links_between(names[:1], names[1:2])
@@ -127,18 +127,18 @@ def _ring(hosts: Hosts, rng: Random) -> set[Link]:
     return links_between(names, names) - near
 
 
-def _one_way(hosts: Hosts, rng: Random) -> set[Link]:
+def _one_way(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     others = [name for name in hosts.group if name != hosts.peer]
     hears_nobody = rng.random() < 0.5
     return {(other, hosts.peer) if hears_nobody else (hosts.peer, other) for other in others}
 
 
-def _random_split(hosts: Hosts, rng: Random) -> set[Link]:
+def _random_split(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     side = [name for name in hosts.everybody if rng.random() < 0.5]
     return links_between(side, [name for name in hosts.everybody if name not in side])
 
 
-def _cut_off_clients(hosts: Hosts, rng: Random) -> set[Link]:
+def _cut_off_clients(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     names = list(hosts.group) if rng.random() < 0.3 else rng.sample(hosts.group, max(len(hosts.group) - 1, 1))
     requests, replies = rng.choice(((True, True), (True, False), (False, True)))
     links = [(client, name) for client in hosts.clients for name in names]

@@ -76,7 +76,7 @@ def shards_from_live_groups(text: str) -> list[int]:
     return [int(shard) for one in parts for shard in one.split(", ")]
 
 
-def source_of(text: str, shard: int) -> ShardOrigin | None:
+def parse_shard_origin(text: str, shard: int) -> ShardOrigin | None:
     """Return where `shard` came from according to the recovery's `text`, or None if it was not recovered or came from a
     running group."""
     found = next((one for one in _SHARD_SOURCE_PATTERN.finditer(text) if str(shard) in one["shards"].split(", ")), None)

@@ -43,7 +43,7 @@ class UnknownTrio(RuntimeError):
     """The installed release of Trio lacks one of the private names."""
 
 
-def check_private_names(*names: str) -> None:
+def require_trio_private_names(*names: str) -> None:
     """Raise `UnknownTrio` if `trio._core` lacks one of these dotted names. Otherwise its first use would raise an
     `AttributeError` in the middle of a simulation, which would look like a failure of the test."""
     for name in names:
@@ -60,7 +60,7 @@ def check_private_names(*names: str) -> None:
 def seeded_scheduler(seed: int) -> Iterator[Random]:
     """Make `seed` determine the order in which Trio runs ready tasks during the block, and restore Trio's scheduler
     afterwards. Yield the scheduler's random generator. Raises `UnknownTrio`."""
-    check_private_names(*TRIO_PRIVATE_NAMES)
+    require_trio_private_names(*TRIO_PRIVATE_NAMES)
     run: Any = trio._core._run
     was_deterministic, state = run._ALLOW_DETERMINISTIC_SCHEDULING, run._r.getstate()
     run._ALLOW_DETERMINISTIC_SCHEDULING = True

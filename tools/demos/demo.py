@@ -48,10 +48,10 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network, 
 from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.page import Card
 from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
-from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, RECORD_FILE, KnownExit, ScenarioRecord
-from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, RECORD_FILE, KnownExit, ScenarioRecord
+from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
 from shardkv.tools.inspect.verdict.run_checks import findings, judge
-from shardkv.tools.testkit.harness.snapshots import snapshot_processes
+from shardkv.tools.testkit.harness.snapshots import snapshot_real_peers
 from shardkv.user_files import write_private
 
 DEMO_KEY_COUNT = 60
@@ -127,7 +127,9 @@ class DemoRun:
 
     async def kill(self, peer: str) -> None:
         """Kill `peer`, and record the time, because its disk shows only its last sign of life."""
-        self.kills.append(KnownExit(time.time_ns() // 1_000_000, peer, "the demo killed it (kill -9)", EXIT_ORDERED))
+        self.kills.append(
+            KnownExit(time.time_ns() // 1_000_000, peer, "the demo killed it (kill -9)", EXIT_BY_TEST_STEP)
+        )
         await self.cluster.kill(peer)
 
     async def request_counts(self) -> dict[str, int]:
@@ -244,7 +246,7 @@ def write_page(
     record = ScenarioRecord(time.time_ns() // 1_000_000, steps=steps, exits=list(kills))
     write_private(folder / RECORD_FILE, record.as_json())
     verdict = judge([folder])
-    page = Report(verdict, traces_of(verdict)).page(record=record)
+    page = VerdictWithMassWrites(verdict, traces_of(verdict)).page(record=record)
     failures = [Card("The demo failed", text, tone="bad", details=[("Problem", text)]) for text in problems]
     page = replace(
         page,
@@ -262,7 +264,7 @@ def write_page(
 
 
 @dataclass(frozen=True)
-class Baseline:
+class MeasurementStart:
     """The starting point of the "ready" measurements: the time at which the cluster was ready, and the number of
     requests that the set-up had taken."""
 
@@ -270,7 +272,7 @@ class Baseline:
     requests: int
 
     @classmethod
-    async def now(cls, demo: DemoRun) -> Baseline:
+    async def now(cls, demo: DemoRun) -> MeasurementStart:
         """Return a baseline with the current time and request count."""
         requests = await _total_requests(demo)
         return cls(time.monotonic(), requests)
@@ -349,7 +351,7 @@ async def join_and_leave(demo: DemoRun) -> None:
 async def _snapshot_then_commit_config(demo: DemoRun) -> None:
     """Make the controllers write a snapshot, and then commit one more configuration, so that a recovery needs both the
     snapshot and the log."""
-    await snapshot_processes(demo.cluster, 0)
+    await snapshot_real_peers(demo.cluster, 0)
     num = await demo.ctl.move(0, 1)  # group 1 has this shard already
     with trio.fail_after(15):  # a peer stores that an entry is committed with the next entry, which is the cleanup's
         while (await demo.ctl.status())["cleaned"] < num:
@@ -361,7 +363,7 @@ async def _snapshot_then_commit_config(demo: DemoRun) -> None:
 async def _raft_scenario(demo: DemoRun) -> None:
     outcome, cluster, tell = demo.outcome, demo.cluster, demo.tell
     victim, leader = await choose_victim(demo)
-    ready = await Baseline.now(demo)
+    ready = await MeasurementStart.now(demo)
     await put_and_check_demo_keys(demo)
     async with _pause_measuring(demo):
         await _snapshot_then_commit_config(demo)
@@ -462,7 +464,7 @@ async def _kvsrv_scenario(demo: DemoRun) -> None:
     restarted."""
     outcome, cluster, tell = demo.outcome, demo.cluster, demo.tell
     (victim,) = cluster.addresses(0)
-    ready = await Baseline.now(demo)
+    ready = await MeasurementStart.now(demo)
     await put_and_check_demo_keys(demo)
     last_count = (await peer_statuses(demo.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await demo.kill(victim)

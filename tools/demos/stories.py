@@ -73,7 +73,7 @@ class Accident:
     seed: int = 1
 
 
-def write_story(name: str, folder: Path) -> list[Path]:
+def simulate_story_to_disks(name: str, folder: Path) -> list[Path]:
     """Simulate the accident `name`, write the peers' directories into the new `folder`, and return them. Raises
     `KeyError` if there is no such accident, and `FileExistsError`."""
     story = STORIES[name]

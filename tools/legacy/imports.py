@@ -70,7 +70,7 @@ OLD_NAMES_BY_MODULE = {
 `shardkv`."""
 
 
-def todays_name(old: str) -> str:
+def current_module_name(old: str) -> str:
     """Return the full name of the current module that corresponds to the old module `old`."""
     for package, today in MOVED_PACKAGES.items():
         if f"{old}.".startswith(f"{package}."):
@@ -93,7 +93,7 @@ class OldImports(MetaPathFinder, Loader):
         others = (other.find_spec(fullname, path) for other in sys.meta_path if other is not self)
         own = next(filter(None, others), None)
         try:
-            ours = find_spec(todays_name(fullname))
+            ours = find_spec(current_module_name(fullname))
         except ModuleNotFoundError:
             ours = None
         if ours is None or (own is not None and own.origin is not None and not _same_file(own, ours)):
@@ -106,7 +106,7 @@ class OldImports(MetaPathFinder, Loader):
     def exec_module(self, module: ModuleType) -> None:
         """Fill `module` with the members of the corresponding current module, and with its old names from
         `OLD_NAMES_BY_MODULE`."""
-        today = import_module(todays_name(module.__name__))
+        today = import_module(current_module_name(module.__name__))
         for name, value in vars(today).items():
             if not name.startswith("__") and not (hasattr(today, "__path__") and isinstance(value, ModuleType)):
                 setattr(module, name, value)

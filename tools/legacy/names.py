@@ -14,17 +14,17 @@ Row = dict[str, Any]
 # --- members and arguments -------------------------------------------------------------------------------------------
 
 
-def _set_between(proxy: Any, some: Iterable[str], others: Iterable[str], conditions: Any) -> None:
+def _set_link_conditions_between(proxy: Any, some: Iterable[str], others: Iterable[str], conditions: Any) -> None:
     from shardkv.tools.common.cuts import links_between
 
     proxy.set_all(sorted(links_between(some, others)), conditions)
 
 
-def _split(proxy: Any, sides: Sequence[Iterable[str]]) -> None:
+def _partition_proxy_network(proxy: Any, sides: Sequence[Iterable[str]]) -> None:
     parts = [set(side) for side in sides]
     for number, side in enumerate(parts):
         for other in parts[number + 1 :]:
-            _set_between(proxy, side - other, other - side, proxy._CUT)
+            _set_link_conditions_between(proxy, side - other, other - side, proxy._CUT)
 
 
 LOCAL_CLUSTER_MEMBERS = (
@@ -42,8 +42,8 @@ OLD_MEMBERS_BY_CLASS: dict[str, dict[str, Callable[[Any], Any]]] = {
     },
     "Proxy": {
         "way": lambda proxy: proxy.link,
-        "set_between": lambda proxy: partial(_set_between, proxy),
-        "split": lambda proxy: partial(_split, proxy),
+        "set_between": lambda proxy: partial(_set_link_conditions_between, proxy),
+        "split": lambda proxy: partial(_partition_proxy_network, proxy),
     },
     "SimCluster": {
         "clerk": lambda cluster: partial(cluster.client, own_controller=True),

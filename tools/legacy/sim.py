@@ -69,7 +69,7 @@ async def trouble(
 ) -> dict[str, int]:
     """Inject faults into `group` for `seconds`, like `inject_faults` but with the old `kinds`. Return how many of each
     kind were injected."""
-    return await faults.inject([group], seconds, _OLD_FAULT_KINDS, list(kinds), every_s, lasts_s)
+    return await faults.inject_from_fault_table([group], seconds, _OLD_FAULT_KINDS, list(kinds), every_s, lasts_s)
 
 
 async def settle(group: SimGroup, within_s: float = 30.0) -> None:

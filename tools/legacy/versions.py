@@ -20,7 +20,7 @@ from shardkv.tools.testkit.history.search import (
     SearchFrame,
     SearchNode,
     Verdict,
-    increment_count,
+    with_class_count_incremented,
 )
 
 
@@ -106,7 +106,12 @@ class _OldSearch(VersionedSearch):
                 continue
             after = self.model._apply_unknown(state, ops[count])
             if after is not IMPOSSIBLE:
-                found.append((ops[count], (low, bits, increment_count(counts, number), self._mask_unread_value(after))))
+                found.append(
+                    (
+                        ops[count],
+                        (low, bits, with_class_count_incremented(counts, number), self._mask_unread_value(after)),
+                    )
+                )
         return found
 
 

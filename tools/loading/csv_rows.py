@@ -70,7 +70,7 @@ def csv_rows(
         names = without_secrets(" ".join(", ".join(ignored).split()))
         notes.add(header.line, f"these columns are not loaded: {names:.200}; see --key-column and --value-column")
     key_name, value_name = header.names[key_at], header.names[value_at]
-    to_key, to_value = (_decoder(name, header.line, notes) for name in (key_name, value_name))
+    to_key, to_value = (_cell_to_bytes_decoder(name, header.line, notes) for name in (key_name, value_name))
     table = _TableParser(header, quoting, key_at, value_at, notes)
     try:
         for cells in table.rows(lines):
@@ -251,7 +251,7 @@ def _cell_may_have_swallowed_rows(cells: list[str], header: _Header) -> bool:
     )
 
 
-def _decoder(name: str, line: int, notes: InputWarnings) -> Callable[[str], bytes]:
+def _cell_to_bytes_decoder(name: str, line: int, notes: InputWarnings) -> Callable[[str], bytes]:
     if not name.endswith("_base64"):
         return str.encode
     if name not in ("key_base64", "value_base64"):

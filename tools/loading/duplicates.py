@@ -35,12 +35,12 @@ def check_file(read: Callable[[], Iterable[list[InputRow]]]) -> int:
     for batch in read():  # the output of `scan` is sorted, which is cheaper to check
         keys = keys[-1:] + [row[1] for row in batch]
         if not all(map(lt, keys, keys[1:])):
-            return _check_unsorted(read)
+            return _check_duplicates_by_hash(read)
         count += len(batch)
     return count
 
 
-def _check_unsorted(read: Callable[[], Iterable[list[InputRow]]]) -> int:
+def _check_duplicates_by_hash(read: Callable[[], Iterable[list[InputRow]]]) -> int:
     count = 0
     offsets: list[array[int]] = []
     with SpooledTemporaryFile(MAX_HASHES_IN_MEMORY_BYTES) as file:

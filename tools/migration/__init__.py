@@ -46,8 +46,8 @@ from shardkv.tools.migration.old_cluster import read_cluster
 from shardkv.tools.migration.old_settings import (
     data_directories,
     known_addresses,
+    migrated_peer_settings,
     peer_paths,
-    peer_settings,
     read_old_manifest,
     with_groups_from_data,
 )
@@ -72,7 +72,7 @@ def migrate(folder: Path, tell: ProgressCallback, *, accept_loss: bool = False) 
         else:
             _keep_stopped(stack, folder)
             stack.callback(_roll_back, folder)
-            _prepare(folder, tell, accept_loss)
+            _build_new_data_in_work_dir(folder, tell, accept_loss)
             if (manifest := read_old_manifest(folder)) is not None:  # again, since reading may have taken hours
                 _refuse_listening(folder, manifest)
             _commit(folder)
@@ -123,7 +123,7 @@ def _refuse_data_elsewhere(folder: Path, directories: list[Path]) -> None:
             )
 
 
-def _prepare(folder: Path, tell: ProgressCallback, accept_loss: bool) -> None:
+def _build_new_data_in_work_dir(folder: Path, tell: ProgressCallback, accept_loss: bool) -> None:
     """Build WORK/new and WORK/result. Changes nothing else."""
     manifest = read_old_manifest(folder)
     directories = [path for path in peer_paths(folder) if path.is_dir()]
@@ -151,7 +151,7 @@ def _prepare(folder: Path, tell: ProgressCallback, accept_loss: bool) -> None:
     write_manifest(new, manifest)
     for gid, group in manifest.groups.items():
         for peer in range(len(group.addresses)):
-            write_peer_settings(new, peer_settings(manifest, folder, gid, peer), folder)
+            write_peer_settings(new, migrated_peer_settings(manifest, folder, gid, peer), folder)
     write_durably(work / "result", "\n".join([*lines, *_next_steps(folder, manifest)]))
 
 

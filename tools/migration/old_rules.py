@@ -181,7 +181,7 @@ class OldMachine:
         self.shards = {} if shards else {0: OldShard(SHARD_SERVING)}
         if state is not None:
             for key, payload in state.scan("shards"):
-                self.shards[int.from_bytes(key)] = _stored_shard(state, key, payload)
+                self.shards[int.from_bytes(key)] = _load_and_verify_shard(state, key, payload)
 
     def apply(self, op: Operation) -> None:
         """Apply an operation. An invalid command has no effect."""
@@ -251,7 +251,7 @@ class OldMachine:
                     shard.state, shard.num = SHARD_SERVING, num
 
 
-def _stored_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
+def _load_and_verify_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
     """Load an old shard from its record. Read all its rows and sessions, and raise `StoreError` unless they match the
     record."""
     _, kind, num, incarnation, rows, _, digest = _SHARD_RECORD_STRUCT.unpack_from(payload)

@@ -135,7 +135,7 @@ def with_groups_from_data(manifest: Manifest | None, old: OldCluster) -> Manifes
     return replace(manifest, groups=groups, shards=old.shards, published=manifest.local and bool(old.history))
 
 
-def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> PeerSettings:
+def migrated_peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> PeerSettings:
     """Return a peer's new settings, keeping what the operator wrote in its old file. A local cluster's old files are
     ignored, because `up` generates them."""
     settings = manifest.settings(folder, gid, peer)

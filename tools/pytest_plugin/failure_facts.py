@@ -105,7 +105,7 @@ def prepare_page(
 
 
 def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) -> Page:
-    from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+    from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
     from shardkv.tools.inspect.verdict.run_checks import judge
     from shardkv.tools.testkit.harness.disk_verdict import was_injected
 
@@ -115,7 +115,9 @@ def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) 
     faults = [finding for finding in verdict.findings if finding.severity == "fault"]
     injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, calls)}
     accidents = tuple(one for one in verdict.incidents if (one.finding, one.peers) not in injected)
-    return Report(replace(verdict, incidents=accidents), traces_of(verdict)).page(record=record, hide=secrets.hide)
+    return VerdictWithMassWrites(replace(verdict, incidents=accidents), traces_of(verdict)).page(
+        record=record, hide=secrets.hide
+    )
 
 
 def _chain_to_first_leaf(error: BaseException) -> list[BaseException]:
@@ -144,7 +146,7 @@ def _failed_test(item: pytest.Item, error: BaseException | None, message: str, s
     in_test = _innermost_frame_in_test_file(item, subject.interrupted_at()) or _innermost_frame_in_test_file(
         item, frames
     )
-    raised_at = _file_and_line(frames[-1]) if frames and _is_frame_error_source(frames[-1][0]) else ""
+    raised_at = _file_and_line(frames[-1]) if frames and _is_frame_to_blame(frames[-1][0]) else ""
     source = _file_and_line(in_test) if in_test else ""
     return FailedTest(
         item.nodeid,
@@ -169,7 +171,7 @@ def _innermost_frame_in_test_file(
     return next((frame for frame in reversed(frames) if frame[0].f_code.co_filename in files), None)
 
 
-def _is_frame_error_source(frame: FrameType) -> bool:
+def _is_frame_to_blame(frame: FrameType) -> bool:
     """Return whether the `frame` that raised an error is the source of the problem, rather than library code that only
     reports it."""
     module = str(frame.f_globals.get("__name__"))

@@ -15,11 +15,11 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import (
     PageSubject,
-    both_fixture_error,
     format_repro_hint,
     real_or_sim_case,
     state_of,
     time_limit_of,
+    why_shardkv_both_is_unusable,
 )
 from shardkv.tools.pytest_plugin.options import option_value, seeds_of
 
@@ -103,7 +103,7 @@ def shardkv_both(
     """Runs an `async def` test on real processes and in a simulation:
     `async with shardkv_both(groups=1) as cluster`."""
     item, state = request.node, state_of(request.node)
-    if why := both_fixture_error(item):
+    if why := why_shardkv_both_is_unusable(item):
         pytest.fail(why, False)
     _require_supported_trio_version()
     _start_fork_server(real_or_sim_case(item).kind)
@@ -117,7 +117,7 @@ def shardkv_both(
     state.page_subjects.append(PageSubject(shardkv_seed, factory._disks_and_record, factory._interrupted_at))
     state.remarks.append(factory._faults.remarks.copy)
     if real_or_sim_case(item).kind == "real":
-        state.audits.append(lambda: _real_cluster_audit(factory))
+        state.audits.append(lambda: _real_cluster_audit_results(factory))
         yield factory
     else:
         import shardkv.tools.testkit.sim_cluster.fixture_cluster  # noqa: F401  # inside the world it would see stand-ins
@@ -165,7 +165,7 @@ def _start_fork_server(half: str) -> None:
             fork_server().load("shardkv.tools.inspect.verbs", "shardkv.tools.inspect.disk.verify").close()
 
 
-def _real_cluster_audit(factory: ClusterFactory) -> AuditResults | None:
+def _real_cluster_audit_results(factory: ClusterFactory) -> AuditResults | None:
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
     return factory._cluster._audit.results() if isinstance(factory._cluster, ProcessCluster) else None
@@ -175,7 +175,7 @@ def _new_world(item: pytest.Item, seed: int) -> World:
     from shardkv.tools.testkit.world import World
 
     state = state_of(item)
-    plan, limit_s = state.plan or (_plan_from_marker(item), time_limit_of(item))
+    plan, limit_s = state.plan or (_fault_plan_from_marker(item), time_limit_of(item))
     made = state.world = World(seed, limit_s=limit_s, plan=plan, strict=option_value(item.config, "--sim-strict"))
     state.audits.append(lambda: getattr(made._cluster_state, "_audit", None))
     if state.sweep_run is not None:
@@ -194,7 +194,7 @@ def _down_peer_report_lines(world: World) -> list[str]:
     return [] if cluster_world is None else cluster_world._format_down_peers(world.limit_s)
 
 
-def _plan_from_marker(item: pytest.Item) -> Plan | None:
+def _fault_plan_from_marker(item: pytest.Item) -> Plan | None:
     from shardkv.tools.testkit.world.faults import Fault, Plan
 
     marker = item.get_closest_marker("sim_world")
@@ -221,14 +221,14 @@ def add_fixtures(manager: pytest.PytestPluginManager) -> None:
         fixture
         for name, plugin in manager.list_name_plugin()
         if not name.endswith("conftest.py") and plugin is not sys.modules[__package__]
-        for fixture in _fixtures_of(plugin)
+        for fixture in _fixture_names_of_plugin(plugin)
     }
     holder = ModuleType(__name__)
     vars(holder).update({name: globals()[name] for name in FIXTURE_NAMES if name not in taken})
     manager.register(holder, __name__)
 
 
-def _fixtures_of(plugin: object) -> Iterator[str]:
+def _fixture_names_of_plugin(plugin: object) -> Iterator[str]:
     """Yield the names of a `plugin`'s fixtures, without running any of its code."""
     if isinstance(plugin, ModuleType):
         spaces: list[Any] = [] if plugin.__name__.startswith("_pytest.") else [plugin]

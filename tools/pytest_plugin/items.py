@@ -142,7 +142,7 @@ def uses_fixture(item: object, name: str, *, by_name: bool = False) -> bool:
     return False
 
 
-def both_fixture_error(item: Any) -> str:
+def why_shardkv_both_is_unusable(item: Any) -> str:
     """Return why the test `item` cannot use `shardkv_both`, or "" if it can."""
     if not real_or_sim_case(item).kind:
         return "shardkv_both must be an argument of the test or of a fixture: `getfixturevalue` comes too late"

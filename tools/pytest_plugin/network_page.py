@@ -21,7 +21,7 @@ from shardkv.tools.common.failure_page import (
 )
 from shardkv.tools.common.page import COLOUR_BAD, Axis, Grid, Lane, Lanes, Page, Span, SpanKind
 from shardkv.tools.testkit.world.base.system import START_WALL_TIME_S
-from shardkv.tools.testkit.world.base.user_code import SourceLine, is_installed
+from shardkv.tools.testkit.world.base.user_code import SourceLine, is_in_installed_package
 from shardkv.tools.testkit.world.network import CUT_ENDED_NOTE_PREFIX
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World
 
 
 def _format_user_source_line(line: SourceLine | None) -> str:
-    if line is None or is_installed(line.code.co_filename):
+    if line is None or is_in_installed_package(line.code.co_filename):
         return ""
     return f"{PurePath(line.code.co_filename).name}:{line.number}"
 

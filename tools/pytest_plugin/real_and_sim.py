@@ -15,12 +15,12 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import (
     RealOrSimCase,
-    both_fixture_error,
     real_or_sim_case,
     seed_id,
     state_if_any,
     state_of,
     uses_fixture,
+    why_shardkv_both_is_unusable,
 )
 from shardkv.tools.pytest_plugin.options import seeds_to_run
 from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio, watch_failures
@@ -44,7 +44,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_itemcollected(item: Any) -> None:
     """Give a `shardkv_both` test a `trio` marker with our run function. It goes first, because pytest-trio uses the
     first marker that has `run`."""
-    if real_or_sim_case(item).kind and not both_fixture_error(item):
+    if real_or_sim_case(item).kind and not why_shardkv_both_is_unusable(item):
         item.add_marker(pytest.mark.trio(run=partial(_run_real_or_simulated, item)), append=False)
 
 
@@ -64,7 +64,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     elif call.when == "call":
         remarks = [remark for find in state.remarks for remark in find()]
         if not report.failed:  # the report of a failure has them already
-            remarks += _faults_on_disks(item)
+            remarks += _problems_found_on_disks(item)
         if remarks:
             setattr(report, REMARKS_REPORT_ATTR, remarks)
 
@@ -81,7 +81,7 @@ def _fixture_remarks(item: pytest.Item) -> list[list[str]]:
     return remarks
 
 
-def _faults_on_disks(item: pytest.Item) -> list[str]:
+def _problems_found_on_disks(item: pytest.Item) -> list[str]:
     """Return the faults on the disks of this run, or else the first ones that the test's sweep has met."""
     state = state_of(item)
     faults = [] if state.factory is None else state.factory._faults_on_disks

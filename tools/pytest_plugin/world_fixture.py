@@ -235,7 +235,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
         if file:
             _write_events(Path(file), item.name, world, events)
         if twice and outcome.excinfo is None:
-            _check_same_events([_event_text(*event) for event in events], _rerun_in_subprocess(item, world.seed))
+            _check_same_events(
+                [_format_trace_event(*event) for event in events], _rerun_in_subprocess(item, world.seed)
+            )
     except (OSError, pytest.fail.Exception) as error:
         if not hasattr(outcome, "force_exception"):  # before pluggy 1.1
             raise
@@ -262,10 +264,10 @@ def _write_events(file: Path, test: str, world: World, events: list[Event]) -> N
 
         write_private(file, render_sim_events_page(test, world, events))
     else:
-        write_private(file, "".join(f"{_event_text(*event)}\n" for event in events))
+        write_private(file, "".join(f"{_format_trace_event(*event)}\n" for event in events))
 
 
-def _event_text(kind: str, now: float, source: str, target: str, data: bytes) -> str:
+def _format_trace_event(kind: str, now: float, source: str, target: str, data: bytes) -> str:
     return f"{now:.9f} s  {source} -> {target}: {kind} {data.decode()}".rstrip() if target else f"{now:.9f} s  {source}"
 
 

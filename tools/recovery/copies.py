@@ -125,7 +125,7 @@ def _verify_shard_hashes(keys: PeerStateShardRows, wanted: Iterable[int], shards
     return keys
 
 
-class TargetCluster(NamedTuple):
+class ClusterBeingRecovered(NamedTuple):
     """The cluster being recovered, against which sources are checked: its id, its number of shards, and its lost
     groups."""
 
@@ -135,7 +135,7 @@ class TargetCluster(NamedTuple):
 
 
 def open_sources(
-    stack: ExitStack, paths: Sequence[Path], cluster: TargetCluster, wall_ms: Callable[[], int]
+    stack: ExitStack, paths: Sequence[Path], cluster: ClusterBeingRecovered, wall_ms: Callable[[], int]
 ) -> list[RecoverySource]:
     """Open the peer directories and backups in `paths` as recovery sources. Of several survivors of one group, return
     only the one with the newest log, which Raft would have elected. Raises `Failure`, `StoreError` and `OSError`."""
@@ -148,7 +148,7 @@ def open_sources(
 
 
 def newer_copy_warnings(
-    given: Sequence[Path], folder: Path | None, cluster: TargetCluster, taken: Mapping[int, int]
+    given: Sequence[Path], folder: Path | None, cluster: ClusterBeingRecovered, taken: Mapping[int, int]
 ) -> Iterator[str]:
     """Yield a warning for each place that may have later writes of a lost group than the recovery takes.
 
@@ -186,7 +186,7 @@ def newer_copy_warnings(
 
 
 def _open_directory_source(
-    stack: ExitStack, path: Path, cluster: TargetCluster, wall_ms: Callable[[], int]
+    stack: ExitStack, path: Path, cluster: ClusterBeingRecovered, wall_ms: Callable[[], int]
 ) -> RecoverySource:
     peer = stack.enter_context(open_peer(path))
     if peer.stamp.cluster != cluster.id:
@@ -204,7 +204,7 @@ def _open_directory_source(
 
 
 def _open_backup_source(
-    stack: ExitStack, path: Path, cluster: TargetCluster, wall_ms: Callable[[], int]
+    stack: ExitStack, path: Path, cluster: ClusterBeingRecovered, wall_ms: Callable[[], int]
 ) -> RecoverySource:
     with open_backup(path) as reader:
         changes = {head.shard: head.changes for head, _ in reader.pages()}

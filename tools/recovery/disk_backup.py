@@ -7,7 +7,7 @@ from pathlib import Path
 
 from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW_POSITION_PREFIX, fill_page
 from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, no_progress
-from shardkv.tools.backup.target import BackupTarget, new_backup
+from shardkv.tools.backup.target import BackupTarget, open_backup_target
 from shardkv.tools.inspect.messages.time_query import KeyRange, ShardAtTime
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
 from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
@@ -23,7 +23,10 @@ def back_up_disks(
     """Write a backup of the peer directories `paths` to the new `file`, as of the time `at_ms`, or of their latest
     state if that is None. Return the backup's totals and a list of warnings. Raises the same errors as `cluster_at` and
     `AtomicBackupFile`."""
-    with new_backup(file) as new, cluster_at(paths, at_ms, KeyRange(), for_backup=True, without=without) as found:
+    with (
+        open_backup_target(file) as new,
+        cluster_at(paths, at_ms, KeyRange(), for_backup=True, without=without) as found,
+    ):
         writer = CheckingWriter(new.stream, found.header)
         for shard in range(found.header.shards):
             copy = found.copies.get(shard, ShardAtTime(shard))

@@ -27,9 +27,9 @@ from shardkv.ctrler.move_types import ChangeOver, Move, UnexpectedReply
 from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.rebuild import (
     LOST_GROUP_PROBE_TIMEOUT_S,
+    answers_with_full_shard_copy,
     fetch_holdings,
     format_numbers,
-    has_shards,
     require_feature_level_for_repair,
 )
 from shardkv.ctrler.recovery import OtherRecovery, require_all_or_no_left_out_groups
@@ -41,7 +41,7 @@ from shardkv.peer.replica import wall_ms
 from shardkv.raftlog import features
 from shardkv.tools.backup.floor import (
     SKIPPED_CONFIG_NUMBERS,
-    min_config_number_for_changes,
+    min_config_num_for_change_counter,
     version_floor_for_recovery,
     version_floor_for_restore,
 )
@@ -49,9 +49,9 @@ from shardkv.tools.backup.source import EmptyShards, FrozenGroupStandIn, ReadOnl
 from shardkv.tools.common.recovery_text import (
     NO_COPY_SOURCE_NAME,
     format_shard_source,
+    parse_shard_origin,
     shards_from_live_groups,
     shards_recovered_from_lost_groups,
-    source_of,
 )
 from shardkv.tools.recovery.copies import RecoverySource, ShardCopy, config_number_of_change_counter
 from shardkv.wire.codes import Code, error
@@ -222,7 +222,9 @@ class Recovery:
             seen = [record.num for member in members.values() for record in member.shards.values()]
             # One margin less than a restore skips, so that a later restore is above this recovery.
             plan.highest = (
-                min_config_number_for_changes(version_floor_for_restore(max([plan.highest, *seen]), 0, self._wall_ms()))
+                min_config_num_for_change_counter(
+                    version_floor_for_restore(max([plan.highest, *seen]), 0, self._wall_ms())
+                )
                 - SKIPPED_CONFIG_NUMBERS
             )
         return plan
@@ -290,7 +292,7 @@ class Recovery:
         if any(self._best_source(n).gid for n in shards_from_live_groups(text) if n not in self._held):
             return False  # the survivor's copy may be later than the member's was
         return all(
-            source_of(text, n) == source_of(format_shard_source([n], self._best_source(n).name), n)
+            parse_shard_origin(text, n) == parse_shard_origin(format_shard_source([n], self._best_source(n).name), n)
             for n in shards_recovered_from_lost_groups(text)
         )
 
@@ -409,7 +411,7 @@ class Recovery:
     async def _require_silent(self, gid: int) -> None:
         """Raise `Refused` if the lost group `gid` answers and has shards. The question goes through the controllers,
         which may reach a group that the operator's machine cannot."""
-        if await has_shards(_GroupReachedViaControllers(self._client, gid), self._silence_s):
+        if await answers_with_full_shard_copy(_GroupReachedViaControllers(self._client, gid), self._silence_s):
             raise Refused(f"group {gid} answers, and has shards, so it was not given up: see `shardkv status`")
 
     async def _wait(self, holds: Callable[[Routing], bool], what: str) -> Routing:

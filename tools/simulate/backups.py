@@ -26,7 +26,7 @@ from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import BackupReader, Header
 from shardkv.tools.backup.first_state import RestoredGroupState, fill_restored_log
-from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, min_config_number_for_changes, version_floor_for_restore
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, min_config_num_for_change_counter, version_floor_for_restore
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.backup.restore import Installer, first_config, publish_config
 from shardkv.tools.backup.source import FrozenGroupStandIn
@@ -148,7 +148,7 @@ class BackupOperator:
             for group in cluster._raft_groups():
                 group.start()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_crash_one_peer, cluster, self._world.rng("restore", name))
+                nursery.start_soon(_crash_and_restart_one_peer, cluster, self._world.rng("restore", name))
                 with trio.move_on_after(self._rng.expovariate(1 / (0.2 + 5 * self._params.disk.commit_s[1]))):
                     # Interrupted at a random time: a restore must be repeatable.
                     await self._install_backup(cluster, keys, floor)
@@ -180,7 +180,9 @@ class BackupOperator:
 
     def _write_disks(self, cluster: SimCluster, keys: BackupSortedByShard, floor: int) -> None:
         config = first_config(
-            keys.shards, {gid: cluster._servers(gid) for gid in cluster._groups}, min_config_number_for_changes(floor)
+            keys.shards,
+            {gid: cluster._servers(gid) for gid in cluster._groups},
+            min_config_num_for_change_counter(floor),
         )
         for gid, group in cluster._groups.items():
             state = RestoredGroupState(keys, keys.shards, config.shards_of(gid), floor, self._wall_ms)
@@ -194,7 +196,7 @@ class BackupOperator:
 
     async def _install_backup(self, cluster: SimCluster, keys: BackupSortedByShard, floor: int) -> None:
         groups = {gid: cluster._servers(gid) for gid in cluster._groups}
-        config = first_config(keys.shards, groups, min_config_number_for_changes(floor))
+        config = first_config(keys.shards, groups, min_config_num_for_change_counter(floor))
         operator = cluster._controller()
         rpc = self._world.net.rpc(cluster._client_host())
         targets = {gid: GroupCaller(rpc, gid, at, rng=self._rng) for gid, at in groups.items()}
@@ -220,7 +222,7 @@ class BackupOperator:
                 self._highest_version = max(self._highest_version, version)
 
 
-async def _crash_one_peer(cluster: SimCluster, rng: Random) -> None:
+async def _crash_and_restart_one_peer(cluster: SimCluster, rng: Random) -> None:
     await trio.sleep(rng.uniform(0, 1))
     group = rng.choice(cluster._raft_groups())
     peer = rng.choice(group.leaders() or sorted(group.peers))

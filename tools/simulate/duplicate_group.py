@@ -29,7 +29,7 @@ def start_duplicate_group(cluster: SimCluster, gid: int, name: str = "twin", pee
     return duplicate
 
 
-def addresses_by_name(duplicate: SimGroup) -> dict[str, str]:
+def addresses_by_regular_peer_name(duplicate: SimGroup) -> dict[str, str]:
     """Return the addresses of the duplicate group `duplicate` by their regular peer names, as its peers would report
     them to the controllers."""
     return dict(zip(server_names(duplicate._gid, len(duplicate.names)), duplicate._addresses, strict=True))
@@ -40,6 +40,6 @@ async def check_duplicate_refused(cluster: SimCluster, duplicate: SimGroup) -> N
     `DuplicateGroupAccepted` if any is stored. The real group must be in the configuration and have an identity."""
     controller, gid = cluster._controller().controller, duplicate._gid
     with suppress(KvError):
-        await controller.directory.report(gid, addresses_by_name(duplicate))
+        await controller.directory.report(gid, addresses_by_regular_peer_name(duplicate))
     if taken := {*(await controller.directory.addresses(gid)).values()} & {*duplicate._addresses}:
         raise DuplicateGroupAccepted(f"the controllers take {min(taken)} for a peer of group {gid}")

@@ -36,7 +36,7 @@ from shardkv.tools.simulate.feature_workload import FeatureWorkload
 from shardkv.tools.simulate.ledger import Ledger, RecordingMachine, state_inconsistencies
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import SimParameters, coverage_labels, draw_parameters
-from shardkv.tools.simulate.phases.catch_up import CatchUpPhase, choose_down_peer
+from shardkv.tools.simulate.phases.catch_up import CatchUpPhase, choose_peer_to_restart
 from shardkv.tools.simulate.phases.order import COSTLY_PHASES, FINAL_PHASES, PHASES, Phase, PhaseContext, phases_until
 from shardkv.tools.simulate.upgrade import UpgradeOperator
 from shardkv.tools.testkit.history.history import History, Op
@@ -51,19 +51,19 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate, sub_rng
 FAULT_PHASE_MIN_S = 15.0
 FAULT_PHASE_MAX_S = 300.0
 FAULT_PHASE_MIN_OPERATIONS = 200
-RECOVERY_LIMIT_S = 40.0
+POST_FAULT_STEP_LIMIT_S = 40.0
 """The basic time limit in virtual seconds for each step after the faults. See also
-`RECOVERY_LIMIT_EXTRA_COMMIT_TIMES`."""
-RECOVERY_LIMIT_EXTRA_COMMIT_TIMES = 200
-"""How many commit times are added to `RECOVERY_LIMIT_S`. Shards move in small pages, and on slow disks each page takes
-0.4 s."""
+`STEP_LIMIT_EXTRA_COMMIT_TIMES`."""
+STEP_LIMIT_EXTRA_COMMIT_TIMES = 200
+"""How many commit times are added to `POST_FAULT_STEP_LIMIT_S`. Shards move in small pages, and on slow disks each page
+takes 0.4 s."""
 RUN_MAX_VIRTUAL_S = 600.0
 """The limit in virtual seconds for all phases together; `FINAL_PHASES` get as much again. No limit counts the time
 granted by `shardkv.tools.simulate.catch_up_deadlines`."""
 RUN_MAX_CPU_S = 300.0
 """The CPU time limit of one seed. A seed that needs more has stopped advancing virtual time, and would never end."""
 
-PASSED, VIOLATION, NO_CONVERGENCE, CRASH = "passed", "violation", "no convergence", "crash"
+PASSED, VIOLATION, NO_CONVERGENCE, VERDICT_UNEXPECTED_EXCEPTION = "passed", "violation", "no convergence", "crash"
 
 
 class NoConvergence(Exception):
@@ -152,7 +152,7 @@ def record_failure(outcome: SeedOutcome, error: BaseException) -> None:
     elif isinstance(worst, NoConvergence | trio.TooSlowError):
         outcome.verdict = NO_CONVERGENCE
     else:
-        outcome.verdict = CRASH
+        outcome.verdict = VERDICT_UNEXPECTED_EXCEPTION
         where = worst.__traceback__
         while where is not None and where.tb_next is not None:
             where = where.tb_next
@@ -410,8 +410,8 @@ class SeedRun:
 
     def _reset_deadline(self) -> None:
         self._step_s = (
-            RECOVERY_LIMIT_S
-            + (RECOVERY_LIMIT_EXTRA_COMMIT_TIMES + 2 * self._max_uncommitted()) * self.params.disk.commit_s[1]
+            POST_FAULT_STEP_LIMIT_S
+            + (STEP_LIMIT_EXTRA_COMMIT_TIMES + 2 * self._max_uncommitted()) * self.params.disk.commit_s[1]
         )
         self._step_limit.deadline = trio.current_time() + self._step_s
 
@@ -443,7 +443,7 @@ class SeedRun:
         forever.
         """
         for group in self.nemesis.groups():
-            node = group.peers[await group.wait_leader(RECOVERY_LIMIT_S + 1)].node
+            node = group.peers[await group.wait_leader(POST_FAULT_STEP_LIMIT_S + 1)].node
             if self.params.full_leaders and len(group.peers) > group._membership.quorum:
                 node.no_space = True
 
@@ -502,7 +502,7 @@ class SeedRun:
         lost."""
         for group in self.cluster._groups.values():
             while group._gid not in self.nemesis.gone:
-                leader = group.peers[await group.wait_leader(RECOVERY_LIMIT_S + 1)]
+                leader = group.peers[await group.wait_leader(POST_FAULT_STEP_LIMIT_S + 1)]
                 if not self.nemesis.shard_states(leader) & {State.STAGING, State.FROZEN}:
                     break
                 with suppress(KvError):  # a leader without space hands over first
@@ -520,7 +520,7 @@ class SeedRun:
                 self.reconfigurers[0].count_change("join of the first, again")
 
     async def _run_catch_up_phase(self, rng: Random) -> None:
-        found = choose_down_peer(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
+        found = choose_peer_to_restart(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
         if found is not None:
             await CatchUpPhase(self.world, *found, small_disk=self.params.small_disk).run()
             self.nemesis.record_event("a peer returned under load")

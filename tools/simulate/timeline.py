@@ -20,7 +20,7 @@ from shardkv.tools.common.page import (
     role_spans,
 )
 from shardkv.tools.simulate.run import PASSED, SeedOutcome, SeedRun
-from shardkv.tools.testkit.history.html_report import OPERATION_SPAN_KINDS, key_lanes, operation_span, shortened
+from shardkv.tools.testkit.history.html_report import OPERATION_SPAN_KINDS, operation_span, shortened, timeline_for_key
 
 SPAN_KINDS = (
     SpanKind("fault", "a fault", colour=3, told=True),
@@ -100,7 +100,7 @@ class SeedTimeline:
             f"Seed {outcome.seed}",
             [
                 Lanes("What happened", lanes, SPAN_KINDS, axis, timed=True),
-                *(key_lanes(ops, key) for key in failed),
+                *(timeline_for_key(ops, key) for key in failed),
                 events,
             ],
             f"{outcome.shape}. {outcome.operations} operations in {outcome.virtual_s:.1f} virtual seconds.",

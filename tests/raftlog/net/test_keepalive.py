@@ -27,7 +27,7 @@ from shardkv.raftlog.net.frames import (
     encode_message_bytes,
     encode_request,
 )
-from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_MESSAGE, MAX_MISSED_KEEPALIVES
+from shardkv.raftlog.net.keepalive import KEEPALIVE_TIMEOUT_ERROR_TEXT, MAX_MISSED_KEEPALIVES
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -110,7 +110,7 @@ async def test_a_silent_peer_is_dialled_again_and_does_not_count_as_unreachable(
         world.net._blackhole(world.here.name, "server")
         world.net.hosts["server"].kill()
         await trio.sleep(MAX_MISSED_KEEPALIVES + 2)
-        assert not transport.reaches(1) and told[0] == [] and KEEPALIVE_TIMEOUT_MESSAGE in told[1][0]
+        assert not transport.reaches(1) and told[0] == [] and KEEPALIVE_TIMEOUT_ERROR_TEXT in told[1][0]
         world.net.hosts["server"].start()
         await trio.sleep(1)
         assert transport.reaches(1)
@@ -135,7 +135,7 @@ async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: Wo
             await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
         world.net._blackhole("server", world.here.name)
         with (
-            pytest.raises(CallFailed, match=KEEPALIVE_TIMEOUT_MESSAGE) as failed,
+            pytest.raises(CallFailed, match=KEEPALIVE_TIMEOUT_ERROR_TEXT) as failed,
             trio.fail_after(MAX_MISSED_KEEPALIVES + 2),
         ):
             await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)

@@ -23,7 +23,7 @@ import trio.testing
 import shardkv
 from shardkv import txn
 from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS
-from shardkv.store.caller_commits import SharedEngine
+from shardkv.store.caller_commits import ThreadSharedEngine
 from shardkv.store.data_file import FAILED_COMMIT_FILE, read_file_sizes
 from shardkv.store.failpoints import Failpoint, arm
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -187,7 +187,7 @@ def test_a_full_disk_takes_only_deletes(kv: shardkv.SyncClient) -> None:
 def test_a_short_file_gets_its_full_length(kv: shardkv.SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """LMDB leaves one only now and then, so this one is only said to be short."""
     lengthened = threading.Event()
-    monkeypatch.setattr(SharedEngine, "is_file_short", lambda self: True)
+    monkeypatch.setattr(ThreadSharedEngine, "is_file_short", lambda self: True)
     monkeypatch.setattr(LmdbEngine, "_extend_file", lambda self: lengthened.set())
     kv.put("k", b"v")
     assert lengthened.wait(30)

@@ -62,7 +62,7 @@ def test_a_shared_write_looks_at_the_data_file_only_after_its_directory_has_chan
         until(lambda: time.time_ns() - (folder / "state").stat().st_ctime_ns > database._CTIME_GRANULARITY_NS)
         kv.add("n")
         with monkeypatch.context() as patched:
-            patched.setattr(database, "identity_at", None)
+            patched.setattr(database, "device_and_inode_at", None)
             assert kv.add("n") == 3
         harm(folder / "state" / "data.mdb")
         with pytest.raises(shardkv.Refused, match="deleted, moved or replaced"):

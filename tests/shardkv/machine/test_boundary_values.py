@@ -6,7 +6,7 @@ from shardkv.config import MAX_SHARDS
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GROUP_TABLE, GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.pages import SESSION_POSITION_PREFIX, check_entry
+from shardkv.machine.pages import SESSION_POSITION_PREFIX, check_entry_belongs_to_shard
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.store.engine import CorruptRecord
 from shardkv.wire.codes import Code
@@ -194,9 +194,9 @@ def test_a_live_copy_starts_again_only_so_often_and_not_from_a_frozen_position(m
 
 
 def test_the_reply_that_a_session_keeps_may_fill_a_chunk():
-    check_entry(SESSION_POSITION_PREFIX + bytes(16), bytes(MAX_SHARD_CHUNK_BYTES), 0, 1)
+    check_entry_belongs_to_shard(SESSION_POSITION_PREFIX + bytes(16), bytes(MAX_SHARD_CHUNK_BYTES), 0, 1)
     with pytest.raises(CodecError, match="a reply of"):
-        check_entry(SESSION_POSITION_PREFIX + bytes(16), bytes(MAX_SHARD_CHUNK_BYTES + 1), 0, 1)
+        check_entry_belongs_to_shard(SESSION_POSITION_PREFIX + bytes(16), bytes(MAX_SHARD_CHUNK_BYTES + 1), 0, 1)
 
 
 def test_keys_still_expire_after_too_many_starts_were_dropped(monkeypatch):

@@ -21,7 +21,7 @@ from shardkv.wire.protocol import (
     Transact,
     encode_command,
 )
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, counter_base_of_config, unpack_summary, with_floor
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, counter_base_of_config, restored_summary_with_floor, unpack_summary
 from tests.shardkv.boxes import Box, install_empty, move
 
 FLOOR = counter_base_of_config(7)
@@ -95,7 +95,9 @@ def test_a_floor_can_be_raised_and_never_falls():
     assert box.do(Put(b"a", b"new", 2)) == [Code.OK, FLOOR + 1]
 
 
-@pytest.mark.parametrize("command", [RaiseFloor(FLOOR), Install(0, 9, with_floor(EMPTY_SUMMARY, FLOOR), level=3)])
+@pytest.mark.parametrize(
+    "command", [RaiseFloor(FLOOR), Install(0, 9, restored_summary_with_floor(EMPTY_SUMMARY, FLOOR), level=3)]
+)
 def test_there_is_no_floor_below_level_4(command):
     box = used() if isinstance(command, RaiseFloor) else group()
     before = box.hash

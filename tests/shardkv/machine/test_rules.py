@@ -5,7 +5,7 @@ import pytest
 from shardkv.machine import expiry, live_pages
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.pages import ROW_POSITION_PREFIX, SESSION_POSITION_PREFIX, check_entry
+from shardkv.machine.pages import ROW_POSITION_PREFIX, SESSION_POSITION_PREFIX, check_entry_belongs_to_shard
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import plain
@@ -173,9 +173,9 @@ def test_a_chunk_without_entries_leaves_the_copy_where_it_is():
 @pytest.mark.parametrize("name", [bytes(8), bytes(16)])
 def test_only_a_session_may_have_the_name_of_one(name):
     payload = encode_session(Session(1, 0, 0, [])) if len(name) == 8 else b""
-    check_entry(SESSION_POSITION_PREFIX + name, payload, 0, 1)
+    check_entry_belongs_to_shard(SESSION_POSITION_PREFIX + name, payload, 0, 1)
     with pytest.raises(CodecError, match="not the position"):
-        check_entry(b"\2" + name, payload, 0, 1)
+        check_entry_belongs_to_shard(b"\2" + name, payload, 0, 1)
 
 
 def test_a_live_page_has_only_so_many_patches_and_the_last_one_of_a_frozen_shard_says_so(monkeypatch):

@@ -19,7 +19,7 @@ from shardkv.machine.shards import (
     decode_record,
     encode_record,
     format_transitions,
-    incarnation_of,
+    incarnation_for_copy,
 )
 from shardkv.raftlog.codec import loads
 from shardkv.store.engine import CorruptRecord, FormatMismatch
@@ -189,12 +189,21 @@ def test_relation() -> None:
 
 RECORDS = [
     ShardRecord(
-        State.SERVING, 3, incarnation_of(3), 7, 100, (1 << 128) - 1, changes=9, removed=8, time_ms=1 << 50, ahead_ms=7
+        State.SERVING,
+        3,
+        incarnation_for_copy(3),
+        7,
+        100,
+        (1 << 128) - 1,
+        changes=9,
+        removed=8,
+        time_ms=1 << 50,
+        ahead_ms=7,
     ),
     ShardRecord(State.SERVING),
-    ShardRecord(State.STAGING, 3, incarnation_of(3, 2), 7, 100, 5, position=b"\0key"),
-    ShardRecord(State.FROZEN, (1 << 48) - 1, incarnation_of(2), 7, 100, 5, gid=9, addresses=("a:1", "b:2")),
-    ShardRecord(State.DELETED, 3, incarnation_of(2), gid=0, addresses=()),
+    ShardRecord(State.STAGING, 3, incarnation_for_copy(3, 2), 7, 100, 5, position=b"\0key"),
+    ShardRecord(State.FROZEN, (1 << 48) - 1, incarnation_for_copy(2), 7, 100, 5, gid=9, addresses=("a:1", "b:2")),
+    ShardRecord(State.DELETED, 3, incarnation_for_copy(2), gid=0, addresses=()),
 ]
 
 
@@ -205,7 +214,7 @@ def test_a_record_comes_back_as_it_was(record: ShardRecord) -> None:
 
 def test_the_record_of_format_2() -> None:
     record = ShardRecord(
-        State.FROZEN, 3, incarnation_of(2), 7, 100, 5, 9, ("a",), changes=4, removed=2, time_ms=1, ahead_ms=6
+        State.FROZEN, 3, incarnation_for_copy(2), 7, 100, 5, 9, ("a",), changes=4, removed=2, time_ms=1, ahead_ms=6
     )
     head = "03000000000003" + "0000000000020000" + "0000000000000007" + "0000000000000064" + "00" * 15 + "05"
     counts, tail = "0000000000000004" + "0000000000000002" + "0000000000000001" + "0000000000000006", "8209816161"
@@ -223,7 +232,7 @@ def test_a_damaged_record_is_named_and_a_later_one_refused() -> None:
 
 
 def test_incarnations_are_used_once() -> None:
-    assert incarnation_of(3) > incarnation_of(2, 65535)
-    assert copy_restart_count(ABSENT_SHARD_RECORD._replace(incarnation=incarnation_of(3, 7))) == 7
+    assert incarnation_for_copy(3) > incarnation_for_copy(2, 65535)
+    assert copy_restart_count(ABSENT_SHARD_RECORD._replace(incarnation=incarnation_for_copy(3, 7))) == 7
     with pytest.raises(AssertionError, match="was started again 65536 times"):
-        incarnation_of(3, 65536)
+        incarnation_for_copy(3, 65536)

@@ -28,7 +28,9 @@ class Peer:
 
     async def run(self) -> None:
         try:
-            await serve._start(run_controller, None, self.settings, on_event=self.events.append, stop=self.stop)
+            await serve._open_and_run_peer(
+                run_controller, None, self.settings, on_event=self.events.append, stop=self.stop
+            )
         except* StoreError as errors:
             self.error = str(flatten_exception_group(errors)[0])
 

@@ -210,8 +210,8 @@ async def test_a_bug_closes_only_the_connection_of_a_monitor(tmp_path: Path, mon
         (1, "jobs.ActionBatch.replies", b"SET k v", b"-MAYBE "),
         (1, "server._TokenQuota.run", b"KEYS *", b"-MAYBE "),
         (0, "protocol.CommandReader.feed", b"GET k", b""),
-        (0, "server._finish_actions", b"GET k", b""),
-        (1, "server._finish_actions", b"GET k", b""),
+        (0, "server._send_action_replies", b"GET k", b""),
+        (1, "server._send_action_replies", b"GET k", b""),
     ],
 )
 @pytest.mark.linux("the Redis port")

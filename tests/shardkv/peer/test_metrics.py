@@ -16,8 +16,8 @@ from prometheus_client.parser import text_string_to_metric_families as read_text
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.peer.metrics import (
     MAX_HTTP_CONNECTIONS,
-    OPEN_METRICS,
-    PROMETHEUS_TEXT,
+    OPEN_METRICS_CONTENT_TYPE,
+    PROMETHEUS_CONTENT_TYPE,
     SHARDS_COUNTED_PER_YIELD,
     MetricsServer,
     metrics_text,
@@ -115,7 +115,7 @@ def test_a_leader_tells_who_has_a_problem_and_how_many_failures_its_group_surviv
 
 
 def test_both_formats_have_the_same_samples() -> None:
-    text = metrics_text(STATUS, {"serving": 1}, 5, PROMETHEUS_TEXT)
+    text = metrics_text(STATUS, {"serving": 1}, 5, PROMETHEUS_CONTENT_TYPE)
     assert samples(read_text_format(text)) == samples(read_metrics(metrics_text(STATUS, {"serving": 1}, 5)))
     assert {family.type for family in read_text_format(text)} == {"gauge", "counter"}
 
@@ -123,13 +123,16 @@ def test_both_formats_have_the_same_samples() -> None:
 @pytest.mark.parametrize(
     ("header", "kind"),
     [
-        ("Host: text/plain", OPEN_METRICS),
-        ("Accept: */*", OPEN_METRICS),
-        ("Accept: application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1", OPEN_METRICS),
-        ("Accept: text/plain;q=0", OPEN_METRICS),
-        ("Accept: text/plain;q=much", OPEN_METRICS),
-        ("Accept: text/plain;version=0.0.4", PROMETHEUS_TEXT),
-        ("accept:application/openmetrics-text; q=0.2, Text/Plain; q=0.3", PROMETHEUS_TEXT),
+        ("Host: text/plain", OPEN_METRICS_CONTENT_TYPE),
+        ("Accept: */*", OPEN_METRICS_CONTENT_TYPE),
+        (
+            "Accept: application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1",
+            OPEN_METRICS_CONTENT_TYPE,
+        ),
+        ("Accept: text/plain;q=0", OPEN_METRICS_CONTENT_TYPE),
+        ("Accept: text/plain;q=much", OPEN_METRICS_CONTENT_TYPE),
+        ("Accept: text/plain;version=0.0.4", PROMETHEUS_CONTENT_TYPE),
+        ("accept:application/openmetrics-text; q=0.2, Text/Plain; q=0.3", PROMETHEUS_CONTENT_TYPE),
     ],
 )
 def test_the_caller_chooses_the_format(header: str, kind: str) -> None:

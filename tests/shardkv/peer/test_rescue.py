@@ -25,7 +25,7 @@ from shardkv.peer import disk, open_databases, rescue
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import find_disk
 from shardkv.peer.replica import FATAL_EXIT_CODE
-from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, pid_file, rescued_copy
+from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, newest_rescued_copy, pid_file
 from shardkv.store import rescue as copying
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import end_ownership, locked_directory, take_ownership, try_hold_directory_exclusively
@@ -42,7 +42,7 @@ from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
 from shardkv.wire.protocol import Method
 from tests.shardkv.peer.lone_peer import running
 from tests.support import clusters
@@ -94,7 +94,7 @@ async def test_a_peer_that_loses_a_lock_file_opens_its_databases_again(tmp_path,
         (peer.directory / file).unlink()
         await eventually(lambda: len(peer.starts()) == 2 or peer.error)
         peer.stop.set()
-    assert peer.error is None and (peer.directory / file).exists() and not rescued_copy(peer.directory)
+    assert peer.error is None and (peer.directory / file).exists() and not newest_rescued_copy(peer.directory)
 
 
 async def test_a_peer_keeps_its_files_open_while_an_rm_goes_from_a_lock_to_the_data(tmp_path, monkeypatch):
@@ -116,7 +116,7 @@ async def test_a_peer_that_lost_its_lock_exits_if_another_has_taken_it(tmp_path)
         (peer.directory / "log/owner.lock").unlink()
         other = take_ownership(peer.directory / "log")
     end_ownership(other)
-    assert "in use by another process" in peer.error and not rescued_copy(peer.directory)
+    assert "in use by another process" in peer.error and not newest_rescued_copy(peer.directory)
 
 
 READER = (
@@ -143,7 +143,7 @@ async def test_no_second_process_starts_from_old_files_beside_one_that_is_about_
         for file in list(peer.directory.glob("*/*.*")):
             put_a_copy_in_place(file)
         with pytest.raises(StoreError, match="unless it is rescuing"):
-            await serve._start(run_controller, None, peer.settings, on_event=print, stop=peer.stop)
+            await serve._open_and_run_peer(run_controller, None, peer.settings, on_event=print, stop=peer.stop)
     assert find_disk(peer.directory).copy
 
 
@@ -172,12 +172,12 @@ async def test_a_copy_in_another_directory_than_the_peer_had_is_left_to_the_oper
         peer.directory.rename(tmp_path / "unmounted")
         peer.directory.mkdir()
     await peer.start_and_stop()
-    assert "has no marker" in peer.error and rescued_copy(peer.directory)
+    assert "has no marker" in peer.error and newest_rescued_copy(peer.directory)
 
 
 def test_nobody_is_told_to_start_a_rescued_peer_whose_group_was_recovered(tmp_path):
     copies = {name: tmp_path / name / "rescued-1" for name in ("server-1-0", "server-2-0")}
-    (step,) = unfinished(Situation(rescued=copies, retired=frozenset({2})))
+    (step,) = pending_operator_steps(Situation(rescued=copies, retired=frozenset({2})))
     assert "server-1-0" in step.text
 
 
@@ -201,7 +201,7 @@ async def test_a_peer_that_is_stopped_before_its_next_look_saves_them_too(tmp_pa
         await trio.testing.wait_all_tasks_blocked()
         shutil.rmtree(peer.directory / "log")
         peer.stop.set()
-    assert str(rescued_copy(peer.directory)) in peer.error
+    assert str(newest_rescued_copy(peer.directory)) in peer.error
 
 
 async def test_a_copy_that_loses_a_file_is_made_again_and_its_rest_is_removed(tmp_path, monkeypatch):
@@ -277,7 +277,7 @@ async def test_a_peer_that_cannot_copy_stays_alive_and_says_why(tmp_path):
             assert peer.error is None and not list(peer.directory.glob("*rescue*"))
         finally:
             SIMULATED_DISK_FULL_CHECKS.pop()
-    assert str(rescued_copy(peer.directory)) in peer.error
+    assert str(newest_rescued_copy(peer.directory)) in peer.error
 
 
 def test_an_interrupted_copy_never_looks_complete(tmp_path, monkeypatch):
@@ -351,7 +351,7 @@ def test_every_key_comes_back_from_the_copies_of_a_whole_group(in_a_folder):
     with shardkv.connect_sync(in_a_folder, deadline_s=LIMIT_S) as kv:
         kv.put_many(values)
     delete_databases(*peers)
-    copies = [rescued_copy(peer) for peer in peers]
+    copies = [newest_rescued_copy(peer) for peer in peers]
     for line, code in (("status", 1), ("inspect shardkv-data", 1)):
         assert f"{copies[0]}. Start the peer" in do(line, code)
     assert "300 keys" in do("backup whole.backup --from shardkv-data")
@@ -366,10 +366,10 @@ def test_every_key_comes_back_from_the_copies_of_a_whole_group(in_a_folder):
 
     # One peer alone is replaced, and its copy is set aside with the rest of its old disk.
     delete_databases(peers[0])
-    copy = rescued_copy(peers[0])
+    copy = newest_rescued_copy(peers[0])
     do("peer replace server-1-0")
     assert (in_a_folder / "server-1-0.replaced" / copy.name / "log/data.mdb").exists()
-    assert rescued_copy(peers[0]) is None
+    assert newest_rescued_copy(peers[0]) is None
     until(lambda: call("status").exit_code == 0)
     # The past outage quotes the peers' errors as its cause. Nothing else may still speak of a copy.
     assert "rescued" not in re.sub(r'cause: .*?may not"', "", do("inspect shardkv-data"))
@@ -408,7 +408,7 @@ async def test_stopping_a_peer_does_not_kill_it_before_it_has_a_copy(tmp_path, m
                 await replace_peer(cluster, "server-1-0")
             assert "peer kill" not in str(refusal.value)
         obstacle.unlink()
-        assert await process.wait_ended(LIMIT_S) and rescued_copy(directory)
+        assert await process.wait_ended(LIMIT_S) and newest_rescued_copy(directory)
         process.log_file.write_text("")  # the error in it is expected
 
 

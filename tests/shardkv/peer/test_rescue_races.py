@@ -17,7 +17,7 @@ import trio
 
 from shardkv.errors import KvError
 from shardkv.peer import disk, rescue
-from shardkv.places import rescued_copy
+from shardkv.places import newest_rescued_copy
 from shardkv.raftlog.net.access import Role
 from shardkv.store import lmdb_engine
 from shardkv.tools.cluster.files.settings import new_token
@@ -152,7 +152,7 @@ class Round:
                     grants = await controller_client(self.rpc, [peer.address]).tokens(deadline_s=LIMIT_S)
                     peer.stop.set()
                     return {grant.name for grant in grants}
-            copy = rescued_copy(peer.directory)
+            copy = newest_rescued_copy(peer.directory)
             assert copy, peer.error
             for folder in copy.iterdir():
                 shutil.rmtree(peer.directory / folder.name, ignore_errors=True)

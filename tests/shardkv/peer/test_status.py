@@ -6,7 +6,7 @@ import trio
 from shardkv.ctrler.process import create_controller_directory, run_controller
 from shardkv.peer.status import LEVELS_OF_OLD_PEERS, HostStatus, PeerStatus, PortStatus, decode_status
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.cluster.remote.peer_calls import network, shut_down
+from shardkv.tools.cluster.remote.peer_calls import network, request_peer_shutdown
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
@@ -27,7 +27,7 @@ async def test_a_peer_tells_the_keys_of_the_type_and_ends_when_asked(tmp_path, s
         nursery.start_soon(lambda: run_controller(settings, on_event=on_event, stop=trio.Event()))
         await listening.wait()
         code, status = await rpc.call(manifest.controllers[0], Method.PEER_STATUS, [], timeout_s=30)
-        assert await shut_down(rpc, manifest.controllers[0], 30)
+        assert await request_peer_shutdown(rpc, manifest.controllers[0], 30)
     optional = PeerStatus.__optional_keys__ if store == "kvraft" else HostStatus.__optional_keys__
     optional -= {"refusal", "election_timeout_ms"}  # only while it is refused, and only if it is set
     optional -= {"short_followers", "leftovers"}  # only while there are some

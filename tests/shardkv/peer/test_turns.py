@@ -12,7 +12,7 @@ import trio
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
-from shardkv.raftlog.backlog import MAX_BACKLOG_AGE_S
+from shardkv.raftlog.backlog import LONG_APPLY_BACKLOG_AGE_S
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
 from shardkv.raftlog.node import FOLLOWER_APPLY_BATCH_BYTES, FOLLOWER_APPLY_DELAY_S
@@ -218,7 +218,7 @@ def test_a_follower_that_was_paused_while_it_gathered_takes_the_next_entries() -
         await trio.sleep(0.001)
         assert node.rsm.applied.index < node.core.state.delivered
         clock = node.clock
-        node.clock = lambda: clock() + 2 * MAX_BACKLOG_AGE_S
+        node.clock = lambda: clock() + 2 * LONG_APPLY_BACKLOG_AGE_S
         node.at_once(node.deliver)([envelope for envelope in sent if envelope.to == node.core.state.me])
         assert node.core.state.log.last == leader.core.state.log.last
 

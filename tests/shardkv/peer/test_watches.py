@@ -7,7 +7,7 @@ import trio
 from shardkv.errors import Unavailable
 from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerWatch
 from shardkv.peer.status import CONTROLLERS_SILENT_LIMIT_S, PROBLEM_GRACE_PERIOD_S
-from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenWatch
+from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenListRefresher
 from shardkv.raftlog.net.access import AcceptedTokens
 from shardkv.raftlog.state import Leader, Progress
 
@@ -21,7 +21,7 @@ async def test_a_peer_says_once_that_it_does_not_hear_the_controllers(tmp_path, 
         await trio.sleep(deadline_s)
         raise Unavailable("nobody listens")
 
-    watch = TokenWatch(AcceptedTokens({}), SimpleNamespace(ask=ask, is_outdated=False), tmp_path, lambda: None)
+    watch = TokenListRefresher(AcceptedTokens({}), SimpleNamespace(ask=ask, is_outdated=False), tmp_path, lambda: None)
     nursery.start_soon(watch.run, said.append)
     await trio.sleep(60.5)
     answers[0] = False

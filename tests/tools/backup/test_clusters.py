@@ -25,7 +25,7 @@ from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.backup.file import open_backup
-from shardkv.tools.backup.floor import min_config_number_for_changes, version_floor_for_restore
+from shardkv.tools.backup.floor import min_config_num_for_change_counter, version_floor_for_restore
 from shardkv.tools.backup.restore import announce_restore
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cluster.errors import ClusterError
@@ -230,7 +230,7 @@ async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_com
         )
         assert "No other token was taken over" in said and "TLS of the new cluster is off" in said
         assert (await do("put", "k1", "x", "--dir", a.folder, "--json"))["version"] > floor
-        assert str(min_config_number_for_changes(floor)) in await do("ctrl", "query", "--dir", a.folder)
+        assert str(min_config_num_for_change_counter(floor)) in await do("ctrl", "query", "--dir", a.folder)
         token = (await do("token", "add", "shop", "--dir", a.folder, "--json"))["token"]
         await do("backup", tmp_path / "with-token", "--dir", a.folder)
         assert "left out: 1" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
@@ -335,7 +335,7 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
                 assert await kv.get("a") == (b"v", 1)
                 versions = [await kv.put(key, b"w") for key in "abcd"]
             assert min(versions) > highest and not new.manifest.source
-            assert str(min_config_number_for_changes(highest := max(versions))) in await do(
+            assert str(min_config_num_for_change_counter(highest := max(versions))) in await do(
                 "ctrl", "history", "--dir", new.folder
             )
             await new.down()

@@ -20,12 +20,12 @@ from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import (
     FLOOR_EPOCH_MS,
     SKIPPED_CONFIG_NUMBERS,
-    min_config_number_for_changes,
+    min_config_num_for_change_counter,
     version_floor_for_restore,
 )
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
 from shardkv.wire.shard_copy import counter_base_of_config
 from tests.store.other_process import READER, other_process
 from tests.support.cli import INIT, call, file_names
@@ -88,7 +88,7 @@ def test_up_from_a_backup_points_to_restore(file, tmp_path):
 
 def test_the_advice_for_a_lost_group_is_in_the_order_of_doing():
     lost = frozenset({1})
-    (step,) = unfinished(Situation(num=1, members=lost, groups=lost, down=lost))
+    (step,) = pending_operator_steps(Situation(num=1, members=lost, groups=lost, down=lost))
     assert "recover the shards. Between `group add` and `recover`, start the peers of group 2" in step.text
     assert [command.split()[1] for command in step.commands] == ["group", "recover"]
 
@@ -152,10 +152,10 @@ def test_the_floor_is_above_what_the_original_and_earlier_restores_reach(num):
     floor = version_floor_for_restore(num, 7, now)
     assert floor > counter_base_of_config(num + SKIPPED_CONFIG_NUMBERS)
     assert version_floor_for_restore(num, 7, now + 1000) >= floor + 10**6
-    assert counter_base_of_config(min_config_number_for_changes(floor) + 1) - floor >= 1 << 40
+    assert counter_base_of_config(min_config_num_for_change_counter(floor) + 1) - floor >= 1 << 40
     # A restored folder has no number.
     assert version_floor_for_restore(0, floor + 5, now) > counter_base_of_config(
-        min_config_number_for_changes(floor) + SKIPPED_CONFIG_NUMBERS
+        min_config_num_for_change_counter(floor) + SKIPPED_CONFIG_NUMBERS
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.errors import Maybe, Refused
-from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, min_config_number_for_changes, version_floor_for_restore
+from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, min_config_num_for_change_counter, version_floor_for_restore
 from shardkv.tools.backup.restore import finish_import_from_exports, raise_version_floor
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -34,7 +34,7 @@ def test_shards_that_an_unfinished_change_creates_get_the_floor():
         await raise_version_floor(group, FLOOR)
         cluster.store.start()
         await finish_import_from_exports(controller, [group], 1, FLOOR, lambda: FLOOR_EPOCH_MS)
-        assert (await cluster.controller_client().query()).num == min_config_number_for_changes(FLOOR)
+        assert (await cluster.controller_client().query()).num == min_config_num_for_change_counter(FLOOR)
         assert await cluster.client().put(b"key", b"value") > FLOOR
 
     with_controllers(body)

@@ -60,7 +60,7 @@ def test_small_pages_are_sent_together():
 
 
 def test_with_the_same_shards_a_page_is_not_decoded_again(monkeypatch):
-    monkeypatch.delattr(sorter, "split_entries")
+    monkeypatch.delattr(sorter, "decode_positions_and_payloads")
     with spool_of(SMALL, 1, 1, MAX_COPY_ROWS) as spool:
         assert rows_of(spool, 0) == sorted(SMALL.items())
 

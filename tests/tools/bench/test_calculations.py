@@ -18,14 +18,14 @@ from shardkv.tools.bench.etcd import (
     BadOutput,
     fsync_count_in_metrics,
     lua_script,
-    put_transactions,
+    put_transaction_bodies,
     read_output,
     workload_json_for_go_generator,
 )
 from shardkv.tools.bench.kv import measurement_warnings
 from shardkv.tools.bench.report import (
     Histogram,
-    file_system_of,
+    file_system_type_from_mounts,
     machine_warnings,
     median,
     parse_usage,
@@ -111,10 +111,10 @@ def test_cpu_time_and_memory_are_read_whatever_the_process_is_called() -> None:
 
 def test_the_file_system_is_that_of_the_deepest_mount_above() -> None:
     mounts = ["/dev/a / ext4 rw 0 0", "tmpfs /tmp tmpfs rw 0 0", "/dev/b /tmp/with\\040space xfs rw 0 0", "broken"]
-    assert file_system_of(Path("/var/lib"), mounts) == "ext4"
-    assert file_system_of(Path("/tmp/x"), mounts) == "tmpfs"
-    assert file_system_of(Path("/tmp/with space/x"), mounts) == "xfs"
-    assert file_system_of(Path("/tmpfile"), mounts) == "ext4"
+    assert file_system_type_from_mounts(Path("/var/lib"), mounts) == "ext4"
+    assert file_system_type_from_mounts(Path("/tmp/x"), mounts) == "tmpfs"
+    assert file_system_type_from_mounts(Path("/tmp/with space/x"), mounts) == "xfs"
+    assert file_system_type_from_mounts(Path("/tmpfile"), mounts) == "ext4"
 
 
 def test_figures_from_memory_or_from_a_busy_machine_carry_a_warning() -> None:
@@ -223,10 +223,13 @@ def test_the_script_of_wrk_has_the_keys_the_value_and_the_mix() -> None:
 
 
 def test_all_keys_are_in_transactions_of_limited_size() -> None:
-    bodies = put_transactions([b"%d" % number for number in range(10)], bytes(300), most_bytes=1000, most=100)
+    bodies = put_transaction_bodies([b"%d" % number for number in range(10)], bytes(300), most_bytes=1000, most=100)
     sizes = [len(json.loads(body)["success"]) for body in bodies]
     assert sizes == [2, 2, 2, 2, 2]
-    assert [len(json.loads(b)["success"]) for b in put_transactions([b"a", b"b", b"c"], b"v", 1 << 20, 2)] == [2, 1]
+    assert [len(json.loads(b)["success"]) for b in put_transaction_bodies([b"a", b"b", b"c"], b"v", 1 << 20, 2)] == [
+        2,
+        1,
+    ]
 
 
 def test_the_barriers_of_etcd_are_those_of_its_log_and_twice_the_commits_of_its_database() -> None:

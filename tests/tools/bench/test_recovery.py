@@ -17,8 +17,8 @@ from shardkv.tools.bench.controllers import (
     controllers_tables,
     downtime_s,
     filter_plan,
+    latency_and_downtime_figures,
     run_controllers,
-    steady_load_figures,
 )
 from shardkv.tools.bench.controllers import Plan as ControllersPlan
 from shardkv.tools.bench.recovery import (
@@ -136,7 +136,7 @@ def test_nobody_answered_in_the_long_pauses_only() -> None:
 
 
 def test_without_a_change_there_is_no_latency_of_changes() -> None:
-    found = steady_load_figures(LoadObservations(queries=[0.001, 0.002], answered=[1.0]), 1.0, 1.01, 0.05)
+    found = latency_and_downtime_figures(LoadObservations(queries=[0.001, 0.002], answered=[1.0]), 1.0, 1.01, 0.05)
     assert (found["query_count"], found["change_count"], found["change_p50_ms"]) == (2.0, 0.0, None)
     assert found["query_p50_ms"] == pytest.approx(1.0)
 

@@ -18,7 +18,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.running import open_cluster
-from shardkv.tools.cluster.remote.unfinished import unfinished
+from shardkv.tools.cluster.remote.unfinished import pending_operator_steps
 from tests.support.waiting import until
 
 
@@ -81,7 +81,7 @@ def test_advice_says_whose_state_it_is_if_this_user_cannot_open_it():
         finally:
             os.seteuid(0)
     assert "state belongs to the Unix user root" in of_store and "shardkv up" not in of_store
-    (step,) = unfinished(replace(situation, stopped=frozenset({1})))
+    (step,) = pending_operator_steps(replace(situation, stopped=frozenset({1})))
     assert "server-1-0/state belongs to the Unix user root: run this as that user: `shardkv up" in str(step)
 
 

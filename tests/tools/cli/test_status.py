@@ -23,7 +23,7 @@ from shardkv.tools.cluster.procedures.member_change import refuse_if_quorum_need
 from shardkv.tools.cluster.remote import running, survey
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
 from tests.support.fake_peers import THREE, FakePeers, address, config, run_in_virtual_time
 
 
@@ -424,7 +424,7 @@ def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
 @pytest.mark.parametrize("name", ["my data", "it's --dir x", "a --to b's --from c", "$(x) `y`", "two  spaces\n."])
 def test_a_long_command_can_be_pasted_whatever_its_folder_is_called(name):
     folder, lost = Path("x" * 70, name), frozenset({2})
-    (step,) = unfinished(
+    (step,) = pending_operator_steps(
         Situation(folder, num=1, members=lost | {1}, down=lost, on_disk={"server-2-0": folder / "old"})
     )
     printed = command._wrap_shell_command(step.commands[0]).replace("$ shardkv", "printf '%s|'", 1)

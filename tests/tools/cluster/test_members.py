@@ -26,7 +26,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures import replacement
 from shardkv.tools.cluster.procedures.member_change import MemberChange
-from shardkv.tools.cluster.procedures.members import _warning_if_stopped, add_peer, remove_peer
+from shardkv.tools.cluster.procedures.members import _quorum_warning_without_peer, add_peer, remove_peer
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.remote.health import judge_group
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_row
@@ -354,4 +354,4 @@ def test_controllers_go_from_3_to_5_to_7_to_3_under_load_and_kills(cluster: Loca
 @pytest.mark.parametrize(("denied", "start"), [("a wrong token", "it is not known whether group 1"), (None, "")])
 def test_a_stop_is_not_called_safe_if_only_other_groups_take_the_token(denied: str | None, start: str) -> None:
     rows = [peer_row(1, peer, f"127.0.0.1:{peer + 1}", None, denied) for peer in range(3)]
-    assert _warning_if_stopped(judge_group(1, rows), 0).partition(" can ")[0] == start
+    assert _quorum_warning_without_peer(judge_group(1, rows), 0).partition(" can ")[0] == start

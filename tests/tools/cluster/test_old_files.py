@@ -17,7 +17,7 @@ import trio
 from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.raftlog.types import HIGHEST_LEVEL, MAX_INCARNATION_DISTANCE
 from shardkv.store.engine import CannotOpen
-from shardkv.tools.cluster.files.peer_directory import refuse_existing, with_disk_incarnation
+from shardkv.tools.cluster.files.peer_directory import refuse_new_peer_with_data, with_disk_incarnation
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
@@ -267,7 +267,7 @@ def test_the_directory_says_which_disk_a_peer_is(tmp_path, gid, in_file, start, 
     create_peer_directory(made)
     told = replace(made, incarnations={0: made.incarnation + in_file})
     with pytest.raises(CannotOpen, match=first_start):
-        refuse_existing(told)
+        refuse_new_peer_with_data(told)
     if start is None:
         assert with_disk_incarnation(told) == made
     else:

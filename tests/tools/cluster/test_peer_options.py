@@ -237,7 +237,11 @@ async def test_a_directory_with_anything_in_it_is_not_healed(variables, left) ->
     shutil.rmtree(settings.directory / "log")
     (settings.directory / "state").rename(settings.directory / left)
     run = partial(
-        serve._start, serve._peer_run_and_create_functions(settings)[0], None, settings, on_event=lambda event: None
+        serve._open_and_run_peer,
+        serve._peer_run_and_create_functions(settings)[0],
+        None,
+        settings,
+        on_event=lambda event: None,
     )
     with trio.fail_after(60), pytest.raises(StoreError, match=f"not empty: it has .*{re.escape(left)}"):
         await run(stop=trio.Event())

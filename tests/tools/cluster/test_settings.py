@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.config import MAX_SERVERS, MAX_SHARDS
+from shardkv.config import MAX_SERVERS_PER_GROUP, MAX_SHARDS
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text, parse_address
@@ -217,4 +217,4 @@ def test_toml_is_read_as_it_was_written(text: str, number: int, truth: bool) -> 
 
 
 def test_limits_are_those_of_the_houses_below() -> None:
-    assert (module.MAX_SHARDS, module.MAX_GROUP_PEERS) == (MAX_SHARDS, MAX_SERVERS)
+    assert (module.MAX_SHARDS, module.MAX_GROUP_PEERS) == (MAX_SHARDS, MAX_SERVERS_PER_GROUP)

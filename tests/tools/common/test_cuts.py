@@ -20,7 +20,7 @@ from shardkv.tools.common.cuts import (
     RING_CUT,
     Cut,
     CutLinks,
-    Hosts,
+    HostsAroundPeer,
     Link,
     describe,
     links_across,
@@ -31,9 +31,9 @@ CLIENT_HOSTS = ["client-1", "client-2"]
 SIZES = range(1, 10)
 
 
-def hosts(size: int, peer: int = 0) -> Hosts:
+def hosts(size: int, peer: int = 0) -> HostsAroundPeer:
     group = [f"server-1-{number}" for number in range(size)]
-    return Hosts([*CLIENT_HOSTS, "server-0-0", *group], CLIENT_HOSTS, group, group[peer])
+    return HostsAroundPeer([*CLIENT_HOSTS, "server-0-0", *group], CLIENT_HOSTS, group, group[peer])
 
 
 def drawn(cut: Cut, size: int, peer: int = 0, seeds: int = 30) -> list[set[Link]]:

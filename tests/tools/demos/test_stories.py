@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.demos.stories import STORIES, flip_bit, write_story
+from shardkv.tools.demos.stories import STORIES, flip_bit, simulate_story_to_disks
 from shardkv.tools.inspect.cluster.reader_client import log_lines, peer_info
 from shardkv.tools.inspect.verdict.run_checks import findings
 
@@ -22,7 +22,7 @@ def stories(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """All of them, made once."""
     folder = tmp_path_factory.mktemp("stories")
     for name in STORIES:
-        assert len(write_story(name, folder / name)) == 9
+        assert len(simulate_story_to_disks(name, folder / name)) == 9
     return folder
 
 
@@ -85,7 +85,7 @@ def test_a_flipped_bit_is_named(stories: Path) -> None:
 
 @pytest.mark.slow
 def test_the_same_story_is_told_each_time(stories: Path, tmp_path: Path) -> None:
-    write_story("lost-vote", tmp_path / "again")
+    simulate_story_to_disks("lost-vote", tmp_path / "again")
     for peer in everybody(tmp_path / "again"):
         assert entries(peer) == entries(stories / "lost-vote" / peer.name)
 

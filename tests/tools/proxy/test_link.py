@@ -11,7 +11,7 @@ import trio.testing
 
 from shardkv.raftlog.net.access import NONCE_BYTES
 from shardkv.raftlog.net.frames import Deframer, FrameError, HandshakeStatus, Welcome, frame
-from shardkv.tools.proxy import CUT, PERFECT, Conditions, HandshakeFrameCounts, OneWayFrameFlow, ProxyLink
+from shardkv.tools.proxy import CUT, PERFECT, Conditions, HandshakeFramesPerSide, OneWayFrameFlow, ProxyLink
 
 HELLO = b"hello"
 
@@ -23,7 +23,7 @@ class Line:
         self.link = ProxyLink(Random(seed), conditions)
         self.near, source = trio.testing.memory_stream_one_way_pair()
         target, self.far = trio.testing.memory_stream_one_way_pair()
-        handshake = HandshakeFrameCounts()
+        handshake = HandshakeFramesPerSide()
         handshake.observe_server_frame(answer)
         self.flow = OneWayFrameFlow(self.link, source, target, handshake)
         self._deframer = Deframer()

@@ -26,8 +26,8 @@ def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float
     params = replace(draw_parameters(1), groups=1, replicas=1, shards=1, rows=0, clients=0, disk=DISK, raft=raft)
     params = replace(params, limits=NodeLimits(batch_operations=1), upgrade=False, forming=False, wrong_addresses=False)
     monkeypatch.setattr(swarm, "draw_parameters", lambda seed: params)
-    monkeypatch.setattr(swarm, "RECOVERY_LIMIT_S", LIMIT_S)
-    monkeypatch.setattr(swarm, "RECOVERY_LIMIT_EXTRA_COMMIT_TIMES", 0)
+    monkeypatch.setattr(swarm, "POST_FAULT_STEP_LIMIT_S", LIMIT_S)
+    monkeypatch.setattr(swarm, "STEP_LIMIT_EXTRA_COMMIT_TIMES", 0)
 
     async def body(world: SimWorld) -> float:
         run = swarm.SeedRun(world, swarm.SeedOutcome(1), invariants=False)

@@ -19,7 +19,7 @@ from shardkv.tools.simulate.phases.operator_procedures import (
     OperationBroken,
     ProceduresPhase,
 )
-from shardkv.tools.simulate.run import RECOVERY_LIMIT_S
+from shardkv.tools.simulate.run import POST_FAULT_STEP_LIMIT_S
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
@@ -35,7 +35,7 @@ def play_operations(seed, rounds=()):
         phase._rounds = rounds or phase._rounds
         for what, step in phase.steps():
             world.note(what)
-            with trio.move_on_after(RECOVERY_LIMIT_S) as limit:
+            with trio.move_on_after(POST_FAULT_STEP_LIMIT_S) as limit:
                 await step()
             assert not limit.cancelled_caught, world._story[-4:]
         return nemesis.marks

@@ -403,7 +403,7 @@ def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: py
 
     monkeypatch.setattr(SeedRun, "_run_safety_phase", lose_a_majority)
     monkeypatch.setattr(SeedRun, "_keep_a_quorum", lambda run, group, rng: None)
-    monkeypatch.setattr("shardkv.tools.simulate.run.RECOVERY_LIMIT_S", 3.0)
+    monkeypatch.setattr("shardkv.tools.simulate.run.POST_FAULT_STEP_LIMIT_S", 3.0)
     outcome = run_seed(SLOW_DISKS)
     assert (outcome.verdict, outcome.check) == ("no convergence", "NoConvergence")
     assert "not so that every group has a leader; group 1 has no leader, and 1 of 3 peers run" in outcome.text

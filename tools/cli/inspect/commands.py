@@ -191,7 +191,7 @@ def dirs_and_connect_arguments(command: Callable[..., None]) -> Callable[..., No
     return with_paths
 
 
-def peer_arguments(command: Callable[..., None]) -> Callable[..., None]:
+def expanded_peer_dirs_arguments(command: Callable[..., None]) -> Callable[..., None]:
     """Add DIR... and --connect to `command` like `dirs_and_connect_arguments`, but expand a cluster's directory into
     the directories of its peers. Skipped directories are named on standard error."""
 
@@ -233,7 +233,7 @@ def peer_caveats(peer: PeerWithSiblings, last: int | None = None) -> list[str]:
     return format_doubts(doubts_of_peer(peer, last))
 
 
-def write_page(file: Path, html: str) -> None:
+def write_html_page(file: Path, html: str) -> None:
     """Write `html` to `file`, which only its owner may read. Raises `Failure` if it cannot be written."""
     try:
         write_private(file, html)

@@ -21,7 +21,7 @@ from shardkv.tools.cli.inspect.commands import (
     expand_to_peers,
     print_rows,
     progress_bar,
-    write_page,
+    write_html_page,
 )
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
@@ -101,7 +101,7 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
         if len(directories) != 2 or gid is not None or merge:
             fail("give exactly two backups, and neither --group nor --merge", EXIT_USAGE)
         sys.exit(diff_backups(directories[0], directories[1], as_json))
-    history, worst = _read_group_history(expand_to_peers(directories), gid)
+    history, worst = _read_group_logs_for_diff(expand_to_peers(directories), gid)
     group, faults = compare_group(list(history.places.values()))
     found, merged, done = compare_logs(history, group.commitment)
     lines = map(_range_line, found)
@@ -125,7 +125,7 @@ def _is_backup(path: Path) -> bool:
     return is_backup(path)
 
 
-def _read_group_history(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, int]:
+def _read_group_logs_for_diff(directories: Sequence[Path], gid: int | None) -> tuple[GroupHistory, int]:
     """Read the logs of one group's peers in `directories`, for `diff`. Return their history, and the worst exit code
     among the peers that cannot be read.
 
@@ -372,7 +372,7 @@ def timeline(
 
         with progress_bar("checking, then the page") as progress:
             verdict = judge(directories, progress)
-            write_page(html_file, verdict_page(verdict, traces, progress, redact=redact_values).html())
+            write_html_page(html_file, verdict_page(verdict, traces, progress, redact=redact_values).html())
         click.echo(
             escape_unprintable(f"{html_file}: {len(traces)} peers, {len(found)} events. {headline(verdict)}"),
             err=as_json,

@@ -32,7 +32,7 @@ from shardkv.tools.inspect.text.formatting import (
     pluralize,
     quote_bytes,
 )
-from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalFilter
+from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalLineFormatter
 from shardkv.tools.legacy.names import with_old_keys
 from shardkv.wire.limits import is_shared_client
 
@@ -186,7 +186,7 @@ def _show_recent_writes(
     source = directory if is_cluster else Path("DIR")
     if as_json:
         complete = [{"gid": gid, "after_ms": ms} for gid, ms in found.complete_after.items()]
-        print_rows((_run_row(run, source, prefix) for run in found.runs), as_json, str)
+        print_rows((_write_run_json(run, source, prefix) for run in found.runs), as_json, str)
         print_rows([{"complete": complete, "limits": found.limits, "damaged": found.damaged}], as_json, str)
         return found.damaged
     click.echo(
@@ -217,7 +217,7 @@ def _show_recent_writes(
     return found.damaged
 
 
-def _run_row(run: WriteRun, directory: Path, prefix: bytes) -> Row:
+def _write_run_json(run: WriteRun, directory: Path, prefix: bytes) -> Row:
     counts = {"created": run.created, "overwritten": run.overwritten, "removed": run.removed}
     shared = {name: value for name, value in asdict(MassWrite.of(run)).items() if name != "keys"}
     return shared | {
@@ -326,7 +326,7 @@ def _save_keys_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> s
     if not run.destroyed or not run.first_ms:
         return None
     if prefix or run.lowest != run.highest:
-        return _scan_command(run, directory, prefix or run.prefix)
+        return _scan_before_run_command(run, directory, prefix or run.prefix)
     key, in_hex = key_argument(run.prefix)
     return (
         command("shardkv inspect get", directory, key, at=format_iso_time(run.first_ms - 1), hex=in_hex, json=True)
@@ -334,7 +334,7 @@ def _save_keys_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> s
     )
 
 
-def _scan_command(run: WriteRun, directory: Path, prefix: bytes) -> str:
+def _scan_before_run_command(run: WriteRun, directory: Path, prefix: bytes) -> str:
     text, in_hex = key_argument(prefix)
     before = format_iso_time(run.first_ms - 1)
     return (
@@ -363,15 +363,15 @@ def _show_key_history(directory: Path, query: KeyQuery, as_json: bool) -> bool:
         end["mass_writes"] = [
             asdict(MassWrite.of(run))
             | _undo_fields(run, directory)
-            | {"command": _scan_command(run, directory, run.prefix)}
+            | {"command": _scan_before_run_command(run, directory, run.prefix)}
             for run in mass
         ]
         print_rows((with_old_keys("history", row) for row in (*rows, end)), as_json, str)
         return found.damaged
-    screen = TerminalFilter(whole=query.in_hex, fold=True)
+    screen = TerminalLineFormatter(whole=query.in_hex, fold=True)
     around = None if found.writes is None else runs_around_key(found.writes.runs, query.key)
     # Commands bypass the screen, which would fold them.
-    for line in _state_lines(found):
+    for line in _last_known_key_state_lines(found):
         click.echo(screen.text(line))
     if around and found.writes:
         for line in _overwriting_run_lines(around, found.writes, directory, query.in_hex):
@@ -441,7 +441,7 @@ def _operation_lines(found: KeyHistory) -> Iterable[str]:
         yield "-- not checked: each replica's own state. Equal entries were replayed once; `inspect verify` checks all"
 
 
-def _state_lines(found: KeyHistory) -> Iterator[str]:
+def _last_known_key_state_lines(found: KeyHistory) -> Iterator[str]:
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
     if found.now is None:
         yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"

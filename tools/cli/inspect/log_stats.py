@@ -22,7 +22,7 @@ from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
 from shardkv.tools.inspect.history.log_stats import LogStats
 from shardkv.tools.inspect.report.stats_text import stats_lines
-from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_bytes, quote_bytes
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_text_or_hex, quote_bytes
 
 
 def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) -> int:
@@ -44,7 +44,7 @@ def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) 
 
 
 def _key_text(key: bytes, *, as_json: bool) -> str:
-    return format_bytes(key, len(key)) if as_json else quote_bytes(key, len(key))
+    return format_text_or_hex(key, len(key)) if as_json else quote_bytes(key, len(key))
 
 
 def _add_cluster_entries_to_stats(

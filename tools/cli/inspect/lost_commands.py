@@ -17,7 +17,7 @@ from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, lost
 from shardkv.tools.inspect.text.formatting import (
     Row,
     escape_unprintable,
-    format_bytes,
+    format_text_or_hex,
     format_time,
     pluralize,
     quote_bytes,
@@ -61,7 +61,7 @@ def _lost_write_json(write: LostWrite, in_hex: bool) -> Row:
     row = asdict(write)
     for name, value in row.items():
         if isinstance(value, bytes):
-            row[name] = value.hex() if in_hex else format_bytes(value, len(value))
+            row[name] = value.hex() if in_hex else format_text_or_hex(value, len(value))
     return row
 
 

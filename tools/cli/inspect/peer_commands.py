@@ -40,7 +40,7 @@ from shardkv.tools.inspect.text import time_parser
 from shardkv.tools.inspect.text.controller_records import shard_owner_lines
 from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import CLIENT_ID_HEX_DIGITS, Row, escape_unprintable, format_time, pluralize
-from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalFilter, cluster_log_line
+from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalLineFormatter, cluster_log_line
 from shardkv.wire.protocol import Command
 
 LOG_KIND_CHOICES = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
@@ -120,7 +120,8 @@ def _print_info(place: Path, found: Row) -> None:
     for key, value in found.items():
         if value is not None and key not in ("recovers", "starts"):
             table.add_row(
-                _INFO_ROW_LABELS.get(key, key), Text("\n".join(map(escape_unprintable, _info_lines(key, value))))
+                _INFO_ROW_LABELS.get(key, key),
+                Text("\n".join(map(escape_unprintable, _info_field_value_lines(key, value)))),
             )
     print_table(table)
 
@@ -161,7 +162,7 @@ def _overview_lines(found: Row) -> Iterator[str]:
 _INFO_ROW_LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
 
 
-def _info_lines(key: str, value: Any) -> list[str]:
+def _info_field_value_lines(key: str, value: Any) -> list[str]:
     if key == "past":
         return ["past/ cannot be read" if value["bytes"] is None else f"{value['bytes']} bytes"]
     if key == "servers":
@@ -283,7 +284,7 @@ def log(
     _check_options(directory, form, rest, redact=redact, count=count, stats=stats)
     form = "jsonl" if as_json and form == "table" else form
     # With a new salt for each run, nobody can test a guess against what --redact prints.
-    wanted = _filter_options(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
+    wanted = _options_to_log_filter(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
     scope = discover_peers([directory])
     # `scope.folders` is empty unless DIR is the directory of a cluster.
     if gid is not None and not scope.folders:
@@ -312,7 +313,7 @@ def log(
     # Without this remark, a reader would take the list for all puts or deletes. Other forms are read by programs.
     if (kind := wanted["kind"]) in _WRITES_SENT_AS_TRANSACTIONS and listing_form == "table":
         click.echo(
-            TerminalFilter().text(
+            TerminalLineFormatter().text(
                 f"-- a {kind} in a transaction is of the kind transact, as is {_WRITES_SENT_AS_TRANSACTIONS[kind]}"
             )
         )
@@ -349,7 +350,7 @@ _WRITES_SENT_AS_TRANSACTIONS = {
 }
 
 
-def _filter_options(options: Row, directory: Path) -> Row:
+def _options_to_log_filter(options: Row, directory: Path) -> Row:
     """Convert the command-line `options` of `inspect log` into the options of `dump_log`: resolve the times, and encode
     the key and the prefix in hex."""
     found = translate_old_log_options(options)
@@ -372,7 +373,7 @@ def _print_peer_log(peer: PeerWithSiblings, form: str, wanted: Row, counts: Coun
     shown = sys.stdout.isatty() and form != "count"  # then a bar would be in the way
     with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
         blocks = _count_entry_kinds_in_blocks(log_lines(peer.place, form, **wanted), counts, progress)
-        terminal_filter = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
+        terminal_filter = TerminalLineFormatter(whole=wanted["in_hex"] or wanted["raw"])
         _write_blocks(
             _table_lines(blocks, peer, terminal_filter) if form == "table" else (block["text"] for block in blocks),
             form,
@@ -394,7 +395,7 @@ def _print_entries_saved_by_repair(file: Path, form: str, wanted: Row, counts: C
     options = dict(wanted)
     if options.pop("outcomes"):
         raise click.UsageError("--outcomes needs a directory: the entries of this file follow a gap")
-    terminal_filter = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
+    terminal_filter = TerminalLineFormatter(whole=wanted["in_hex"] or wanted["raw"])
 
     def lines() -> Iterator[str]:
         for row in ask("cut_log", file, form=form, **options):
@@ -418,7 +419,7 @@ def _print_cluster_log(
     disks = AvailableDisks(discover_peers([directory]))
     # `aside` has the old disks of replaced and removed peers, whose entries count too.
     whole = ClusterLog([*expand_to_peers([directory], reads_old=True), *disks.scope.aside], gid, peers=disks)
-    terminal_filter = TerminalFilter(whole=wanted["in_hex"] or wanted["raw"])
+    terminal_filter = TerminalLineFormatter(whole=wanted["in_hex"] or wanted["raw"])
     read_as = "jsonl" if "json" in form else "brief"
 
     def as_line(row: Row) -> Row:
@@ -451,7 +452,9 @@ def _count_entry_kinds_in_blocks(
         yield block
 
 
-def _table_lines(blocks: Iterable[Row], peer: PeerWithSiblings, terminal_filter: TerminalFilter) -> Iterator[str]:
+def _table_lines(
+    blocks: Iterable[Row], peer: PeerWithSiblings, terminal_filter: TerminalLineFormatter
+) -> Iterator[str]:
     """Yield the text of a peer's log table: the heading, the lines of `blocks`, and a closing remark if some entries
     are not known to be committed."""
     last, begun = 0, False
@@ -511,7 +514,7 @@ def follow(directory: Path, first: int | None, as_json: bool) -> None:
     --json: one object per line, as of `log`, with again; or event (following truncated compacted unreadable stopped
     started), from, to.
     """
-    table, terminal_filter = LogTable(), TerminalFilter()
+    table, terminal_filter = LogTable(), TerminalLineFormatter()
     try:
         for row in ask("follow", directory, first=first):
             if row.get("event") == "idle":

@@ -65,7 +65,7 @@ def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None
         sys.exit(EXIT_NEGATIVE)
 
 
-def sizes_at(
+def show_value_sizes_at(
     paths: Sequence[Path],
     at: str | None,
     keys: KeyRange,

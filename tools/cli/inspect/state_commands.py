@@ -102,7 +102,7 @@ def _query_state(verb: str, directory: Path, shards: int | None, **options: Any)
             warn(remark)
 
 
-def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
+def _print_rows_and_fail_if_damaged(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
     """Print `rows` like `print_rows`. If damaged records were left out, warn, and exit with `EXIT_NEGATIVE` at the
     end."""
     wrong = None
@@ -146,7 +146,7 @@ def _peers_in(path: Path) -> list[Path]:
     return peer_directories(path) if is_folder(path) and not is_folder(path / "state") else []
 
 
-def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
+def _reads_cluster_or_backup(paths: tuple[Path, ...], at: str | None) -> bool:
     """Return True if `get` or `scan` is to read a whole cluster (--at is given) or a backup file, and False if it is to
     read one peer.
 
@@ -192,7 +192,7 @@ def get(
     found version bytes value. If it is not found: version 0, value null. gid: the group that its shard was given to.
     """
     *others, key = second, *rest
-    if _is_for_a_cluster(paths := (directory, *map(Path, others)), at):
+    if _reads_cluster_or_backup(paths := (directory, *map(Path, others)), at):
         from shardkv.tools.cli.inspect.point_in_time_commands import get_at
 
         get_at(paths, at, bytes.fromhex(key_hex(key, in_hex)), options["shards"], in_hex, as_json)
@@ -280,8 +280,8 @@ def scan(
     )
     if sizes and at is None and (others or _peers_in(directory)):
         at = END_KEYWORD
-    if _is_for_a_cluster(paths := (directory, *others), at):
-        from shardkv.tools.cli.inspect.point_in_time_commands import scan_at, sizes_at
+    if _reads_cluster_or_backup(paths := (directory, *others), at):
+        from shardkv.tools.cli.inspect.point_in_time_commands import scan_at, show_value_sizes_at
         from shardkv.tools.inspect.messages.time_query import KeyRange
 
         last = None if stop is None else bytes.fromhex(options["stop"])
@@ -289,18 +289,20 @@ def scan(
             bytes.fromhex(options["prefix"])
         )
         if sizes:
-            sizes_at(paths, at, keys, options["shards"], add_up)
+            show_value_sizes_at(paths, at, keys, options["shards"], add_up)
             return
         limited = click.get_current_context().get_parameter_source("limit") is not click.core.ParameterSource.DEFAULT
         scan_at(paths, at, keys, options["shards"], options["limit"] if limited else None, in_hex, as_json)
         return
     if sizes:
-        _sizes_of_peer(directory, add_up, as_json, **options)
+        _show_peer_value_sizes(directory, add_up, as_json, **options)
         return
-    _show_all(_query_state("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
+    _print_rows_and_fail_if_damaged(
+        _query_state("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex)
+    )
 
 
-def _sizes_of_peer(
+def _show_peer_value_sizes(
     directory: Path, add_up: Callable[..., None], as_json: bool, shards: int | None, **options: Any
 ) -> None:
     peer = PeerWithSiblings(directory)
@@ -358,7 +360,7 @@ def sessions(directory: Path, as_json: bool, **options: Any) -> None:
     gid tick horizon sessions, followed by its sessions: shard client last_tick acked_below horizon replies
     [{seq code fields tick}]; last shown more, and unreadable as of `scan`.
     """
-    _show_all(_query_state("sessions", directory, **options), as_json, _session_line)
+    _print_rows_and_fail_if_damaged(_query_state("sessions", directory, **options), as_json, _session_line)
 
 
 def _session_line(row: Row) -> str:
@@ -381,7 +383,7 @@ def _reply_text(reply: Row) -> str:
     return text if reply["tick"] is None else f"{text} (tick {reply['tick']})"
 
 
-def _path_argument(path: Path | None) -> str | None:
+def _optional_path_to_str(path: Path | None) -> str | None:
     return None if path is None else str(path)
 
 
@@ -433,8 +435,10 @@ def replay(
     """
     options["key"] = None if key is None else key_hex(key, in_hex)
     options["prefix"] = key_hex(prefix, in_hex) if scanned else None
-    summary, *rows = _query_state("replay", directory, export=_path_argument(export), in_hex=in_hex, **options)
-    _show_all([with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex))
+    summary, *rows = _query_state("replay", directory, export=_optional_path_to_str(export), in_hex=in_hex, **options)
+    _print_rows_and_fail_if_damaged(
+        [with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex)
+    )
     sys.exit(EXIT_NEGATIVE if summary["findings"] else 0)
 
 

@@ -16,7 +16,7 @@ from shardkv.tools.cli.inspect.commands import (
     REDACT_VALUES_OPTION,
     dirs_and_connect_arguments,
     progress_bar,
-    write_page,
+    write_html_page,
 )
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure
 from shardkv.tools.inspect.checks.findings import Verdict
@@ -61,17 +61,17 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
         found = judge(directories, progress)
     report = further = unwritten = None
     if html_file is not None:
-        from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+        from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
 
         with progress_bar("the writes") as progress:
             progress(0, 1)
-            report = Report(found, traces_of(found))
+            report = VerdictWithMassWrites(found, traces_of(found))
         found = report.verdict
         # The page comes before the text, because a closed pipe, as with `| head`, ends the command.
         try:
             with progress_bar("the page") as progress:
                 progress(0, 1)
-                write_page(html_file, report.page(redact=redact_values).html())
+                write_html_page(html_file, report.page(redact=redact_values).html())
         except Failure as failure:
             unwritten = failure  # the verdict is still worth printing
     elif any(peer.gid and peer.last for peer in found.peers):  # only the log of a shard group has clients' writes
@@ -114,14 +114,14 @@ def _verify_file(file: Path) -> Row:
     from shardkv.store.engine import FormatMismatch
     from shardkv.tools.backup.file import is_backup, open_backup
     from shardkv.tools.backup.frames import BadFile
-    from shardkv.tools.cli.backup import format_totals, progress_line
+    from shardkv.tools.cli.backup import format_totals, open_progress_line
     from shardkv.tools.inspect.copies.export import count_records, is_export
 
     row: Row = {"place": str(file), "findings": [], "opened": True, "unchecked": []}
     try:
         if is_export(file):
             return row | {"fine": f"an export of {count_records(file)} records, whose checksums are right"}
-        with progress_line() as progress, open_backup(file, progress) as reader:
+        with open_progress_line() as progress, open_backup(file, progress) as reader:
             return row | {"fine": f"fine: {format_totals(reader.verify())}"}
     except BadFile as error:
         # A damaged backup or export is a negative result. Any other file could not be checked at all.

@@ -48,8 +48,8 @@ from shardkv.tools.cluster.files.setting_table import (
     MAX_PORT,
     SETTINGS_BY_FILE_KIND,
     FileKind,
-    fields_of,
     read_fields,
+    setting_attributes_of,
     toml_values_to_write,
 )
 from shardkv.tools.cluster.files.token_files import (
@@ -181,7 +181,7 @@ class Manifest(Tuning):
             redis=("127.0.0.1", redis) if self.redis and gid and peer < 10 and redis <= MAX_PORT else None,
             secret=replace(self.secret, ca=path_if_exists(folder, CA_FILE)),
             admin=self.token.verifier,
-            **fields_of(self),
+            **setting_attributes_of(self),
         )
 
     def write_settings(

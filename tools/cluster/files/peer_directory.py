@@ -129,7 +129,7 @@ def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
     return replace(settings, incarnations={**settings.incarnations, settings.peer: own})
 
 
-def refuse_existing(settings: PeerSettings) -> None:
+def refuse_new_peer_with_data(settings: PeerSettings) -> None:
     """Raise `CannotOpen` if a peer that is about to start for the first time already has data. The data is not moved
     aside, because it may be the settings file that is outdated."""
     own = own_incarnation(settings)

@@ -64,10 +64,10 @@ def read_settings(path: Path) -> PeerSettings:
         table.end()
     if (peer := values["peer"]) not in peers:
         raise found.key_error("peer", f"peer {peer} is not in [peers], which has {', '.join(map(str, sorted(peers)))}")
-    return settings_of(found, values, peers, incarnations)
+    return build_peer_settings(found, values, peers, incarnations)
 
 
-def settings_of(
+def build_peer_settings(
     found: TomlTable, values: dict[str, Any], peers: dict[int, Address], incarnations: dict[int, int]
 ) -> PeerSettings:
     """Build and validate a peer's settings from the `values` that were read from the table `found`. Raises

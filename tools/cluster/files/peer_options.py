@@ -17,7 +17,7 @@ from typing import Any
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, parse_address
-from shardkv.tools.cluster.files.peer_file import settings_of
+from shardkv.tools.cluster.files.peer_file import build_peer_settings
 from shardkv.tools.cluster.files.setting_table import (
     BOOLEAN_KIND,
     INCARNATIONS_KIND,
@@ -99,7 +99,7 @@ def read_options(
     if secrets[0].encrypt != secrets[-1].encrypt:
         raise SettingsError(f"{secret_file}: both secrets must have the same word before their digits, or none")
     values["secret"] = replace(secrets[0], second=b"".join(one.secret for one in secrets[1:]))
-    settings = settings_of(
+    settings = build_peer_settings(
         found, {**values, "admin": admin.verifier}, peers, dict(zip(peers, incarnations, strict=True))
     )
     return settings, [permission_warning(file, WORLD_READABLE_BIT) for file in (secret_file, admin_file)]

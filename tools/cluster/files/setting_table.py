@@ -338,7 +338,7 @@ def _find_conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tu
 def toml_values_to_write(file: FileKind, source: object, folder: Path) -> dict[str, Any]:
     """Return the TOML values, by key, that a `file` in `folder` stores for the attributes of `source`. Defaults are
     left out, unless the setting is always written."""
-    values = fields_of(source, SETTINGS_BY_FILE_KIND[file])
+    values = setting_attributes_of(source, SETTINGS_BY_FILE_KIND[file])
     return {
         row.key: row.kind.write(values[row.name], folder)
         for row in SETTINGS_BY_FILE_KIND[file]
@@ -346,7 +346,7 @@ def toml_values_to_write(file: FileKind, source: object, folder: Path) -> dict[s
     }
 
 
-def fields_of(source: object, rows: Iterable[Setting] = CLUSTER_WIDE_SETTINGS) -> dict[str, Any]:
+def setting_attributes_of(source: object, rows: Iterable[Setting] = CLUSTER_WIDE_SETTINGS) -> dict[str, Any]:
     """Return the attributes of `source` that `rows` describe, by attribute name."""
     return {row.name: getattr(source, row.name) for row in rows}
 

@@ -30,7 +30,7 @@ class TomlEdit:
             self._text = toml_text(new or {}) if self._changed else read_text(path, MAX_TOML_FILE_BYTES)
             self.values = parse_toml(self._text)
         self._document: Any = None
-        self._is_plain = "#" not in self._text and self._text == _plain_text(self.values)
+        self._is_plain = "#" not in self._text and self._text == _toml_text_or_none(self.values)
 
     def _parsed(self) -> Any:
         import tomlkit
@@ -77,7 +77,7 @@ class TomlEdit:
             write_durably(self._path, text, secret=secret)
 
 
-def _plain_text(values: Mapping[str, Any]) -> str | None:
+def _toml_text_or_none(values: Mapping[str, Any]) -> str | None:
     try:
         return toml_text(values)
     except TypeError:  # a date, which we never write

@@ -47,7 +47,7 @@ def check_addresses_free(manifest: Manifest, addresses: Sequence[str], others: I
         used.append(address)
 
 
-def certificates_for(folder: Path, manifest: Manifest, addresses: Mapping[str, str]) -> dict[str, str]:
+def generate_missing_certificates(folder: Path, manifest: Manifest, addresses: Mapping[str, str]) -> dict[str, str]:
     """Generate the certificates and keys that the new peers in `addresses` still lack, and return their texts by file
     name. Nothing is written. Raises `WrongCall` if they are needed but cannot be made."""
     names = [name for name in addresses if not (folder / f"{name}.crt").exists()]
@@ -197,7 +197,7 @@ def _write_group(folder: Path, manifest: Manifest, gid: int, addresses: tuple[st
     if group.active:
         return manifest
     manifest.settings(folder, gid, group.peers[0])  # raises if the secrets are not here
-    certificates = certificates_for(folder, manifest, manifest.addresses(gid))
+    certificates = generate_missing_certificates(folder, manifest, manifest.addresses(gid))
     write_manifest(folder, manifest)
     write_certificates(folder, certificates)
     for peer in group.peers:

@@ -29,7 +29,7 @@ from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import Progress, no_progress
 from shardkv.tools.backup.first_state import RestoredGroupState
-from shardkv.tools.backup.floor import min_config_number_for_changes, version_floor_for_restore
+from shardkv.tools.backup.floor import min_config_num_for_change_counter, version_floor_for_restore
 from shardkv.tools.backup.peer_directories import create_restored_group
 from shardkv.tools.backup.restore import GroupAddresses, Installer, announce_restore, first_config, publish_config
 from shardkv.tools.backup.source import FrozenGroupStandIn
@@ -91,7 +91,7 @@ class BackupKeySource(KeySource):
         if peers[0].level != HIGHEST_LEVEL:  # an earlier release has begun this cluster
             return
         gid = peers[0].gid
-        owned = first_config(self.shards, groups, min_config_number_for_changes(self.floor)).shards_of(gid)
+        owned = first_config(self.shards, groups, min_config_num_for_change_counter(self.floor)).shards_of(gid)
         state = RestoredGroupState(self._keys, self.shards, owned, self.floor, wall_ms, self._progress)
         try:
             create_restored_group(peers, state, self._deadline_s)
@@ -117,7 +117,7 @@ class BackupKeySource(KeySource):
         Raises `Unavailable` and `Refused`."""
         _need_level(level)
         groups = await self.announce(rpc, manifest, groups, level)
-        config = first_config(self.shards, groups, min_config_number_for_changes(self.floor))
+        config = first_config(self.shards, groups, min_config_num_for_change_counter(self.floor))
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=self._deadline_s)
         if 0 < (routing.next or routing.current).num < config.num:
             raise WrongCall(CLUSTER_NOT_NEW_MESSAGE)

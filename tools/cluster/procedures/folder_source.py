@@ -36,7 +36,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.backup.file import HashedPage
-from shardkv.tools.backup.floor import min_config_number_for_changes
+from shardkv.tools.backup.floor import min_config_num_for_change_counter
 from shardkv.tools.backup.restore import GroupAddresses, Installer, first_config, publish_config
 from shardkv.tools.backup.sorter import Sorter
 from shardkv.tools.backup.source import FrozenGroupStandIn
@@ -99,7 +99,7 @@ class EmbeddedStoreKeySource(KeySource):
         restored, also publish a first configuration whose number fits its version floor. Raises `StoreError`,
         `ClusterError` and `Unavailable`."""
         config = first_config(
-            self.shards, groups, min_config_number_for_changes(self._record.changes) if self._record.floor else 1
+            self.shards, groups, min_config_num_for_change_counter(self._record.changes) if self._record.floor else 1
         )
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
         await Installer(config, level).install_all(FrozenGroupStandIn(self, None), targets, tell)

@@ -31,8 +31,8 @@ from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_f
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.added_peer_files import (
-    certificates_for,
     check_addresses_free,
+    generate_missing_certificates,
     write_certificates,
     write_new_peer_settings,
 )
@@ -207,11 +207,12 @@ async def _add_remote_peer(change: _MemberAndFileChange, found: GroupMembers, ad
     folder = change.cluster.folder
     needs_files = not await _is_running_without_settings_file(change, address)
     if needs_files:
-        certificates_for(folder, change.cluster.manifest, {change.name: address})  # raises before the group is asked
+        # Raises before the group is asked.
+        generate_missing_certificates(folder, change.cluster.manifest, {change.name: address})
     async with change.lock_files((await change.add(found, address)).commit) as found:
         manifest = change.planned_manifest(change.require_member(found), {change.peer: address})
         if needs_files:
-            write_certificates(folder, certificates_for(folder, manifest, {change.name: address}))
+            write_certificates(folder, generate_missing_certificates(folder, manifest, {change.name: address}))
             write_new_peer_settings(folder, manifest, change.gid, change.peer, found.membership.level, added=True)
         await change.write(manifest, found)
     return found
@@ -303,10 +304,10 @@ async def quorum_warning_for_stop(cluster: LocalCluster, name: str, *, is_stoppe
         if not cluster.manifest.local:
             raise
         return _unknown_majority_text(gid, peer, str(refusal))  # a signal needs no token
-    return _no_majority_text(group, peer) * group.is_down if is_stopped else _warning_if_stopped(group, peer)
+    return _no_majority_text(group, peer) * group.is_down if is_stopped else _quorum_warning_without_peer(group, peer)
 
 
-def _warning_if_stopped(group: GroupHealth, peer: int) -> str:
+def _quorum_warning_without_peer(group: GroupHealth, peer: int) -> str:
     if group.survives(stopped=peer) >= 0:
         return ""
     if refusal := next((row["denied"] for row in group.members if row["denied"]), ""):  # they may work all the same

@@ -45,7 +45,7 @@ from shardkv.tools.cluster.local import (
     UpReport,
 )
 from shardkv.tools.cluster.procedures.added_peer_files import (
-    certificates_for,
+    generate_missing_certificates,
     new_peer_settings,
     write_certificates,
     write_new_peer_settings,
@@ -139,7 +139,7 @@ async def _renew_local(cluster: LocalCluster, manifest: Manifest) -> None:
     if not manifest.published:
         raise ClusterError(f"{folder}: its first `shardkv up` has not finished: run it again")
     level = _level_in_directories(folder / name for name in manifest.names())
-    _check_directories([cluster.settings(name) for name in manifest.names(0)])
+    _check_dirs_can_be_set_aside([cluster.settings(name) for name in manifest.names(0)])
     await cluster._stop_peers(cluster.running(0))
     for name in manifest.names(0):
         set_aside(folder / name)
@@ -158,7 +158,7 @@ async def start_controllers(cluster: LocalCluster) -> None:
     await cluster.leader(0, CLUSTER_START_TIMEOUT_S)
 
 
-def _check_directories(controllers: Sequence[PeerSettings]) -> None:
+def _check_dirs_can_be_set_aside(controllers: Sequence[PeerSettings]) -> None:
     """Raise `CannotOpen` early if the directory of one of the `controllers` could not be set aside."""
     for settings in controllers:
         refuse_foreign(settings)
@@ -173,17 +173,19 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
     listed = set(manifest.addresses().values())  # one new peer with old settings must not confirm an old file
     named = {tuple(row["controllers"]) for row in living if row["address"] in listed}
     old = manifest
-    manifest = old.with_group(0, _controllers_at(old, addresses, named))
+    manifest = old.with_group(0, _controller_group_spec_at(old, addresses, named))
     controllers = [new_peer_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
     others = _shard_peers_in(folder, manifest)
     # A controller's settings file may be lost with its machine. Its settings then come from `cluster.toml`.
     without_file = {name: at for name, at in manifest.addresses(0).items() if not settings_file(folder, name).exists()}
-    certificates = certificates_for(folder, manifest, without_file)
+    certificates = generate_missing_certificates(folder, manifest, without_file)
     await _require_stopped(old, controllers, set(manifest.controllers).union(*named))
-    _check_directories(controllers)
+    _check_dirs_can_be_set_aside(controllers)
 
     # A cluster's feature level never falls, so the highest that anything shows is the latest.
-    level = max([_level_of_peers([*controllers, *others], without_file), *(status["level"] for status in living)])
+    level = max(
+        [_highest_level_of_peers([*controllers, *others], without_file), *(status["level"] for status in living)]
+    )
     # `cluster.toml` may be old, so a controller's own file or disk may have a later incarnation.
     incarnations = [max(peer.incarnation, own_incarnation(peer) or 0) for peer in controllers]
     manifest = manifest.with_group(
@@ -210,7 +212,7 @@ def _shard_peers_in(folder: Path, manifest: Manifest) -> list[PeerSettings]:
     return [read_settings(file) for file in files if file.exists()]
 
 
-def _level_of_peers(peers: Sequence[PeerSettings], without_file: Collection[str]) -> int:
+def _highest_level_of_peers(peers: Sequence[PeerSettings], without_file: Collection[str]) -> int:
     """Return the highest feature level that the disks and settings files of these peers show."""
     on_disks = _level_in_directories(peer.directory for peer in peers)
     # `level` is what a new group begins with, so only the file of a founding member says something about the cluster.
@@ -218,7 +220,9 @@ def _level_of_peers(peers: Sequence[PeerSettings], without_file: Collection[str]
     return max([on_disks, *in_files])
 
 
-def _controllers_at(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tuple[str, ...]]) -> GroupSpec:
+def _controller_group_spec_at(
+    manifest: Manifest, addresses: tuple[str, ...], named: Collection[tuple[str, ...]]
+) -> GroupSpec:
     """Return the controllers' group at the new `addresses`, or at the old ones if none are given. `named` holds the
     controller addresses that the running peers report. Raises `WrongCall` if these do not fit together."""
     old = manifest.groups[0]

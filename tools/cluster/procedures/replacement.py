@@ -88,7 +88,7 @@ async def replace_peer(
     # Where `peer start` works, the directory's lock is free while the group is asked: it may need that command.
     with disk_creation_lock(cluster, name) if local else cluster.locked(), explain_outcome_on_interrupt(lambda: fate):
         async with cluster._wait_for_lock() if local else nullcontext():
-            _require_unused(cluster, settings, local)
+            _require_stopped_and_dir_movable(cluster, settings, local)
             if local:  # a mistake in a file raises now, before the group is asked
                 cluster.manifest.write_settings(cluster.folder, settings.gid, cluster.routes)
         listed = cluster.addresses().values() if manifest is not None and manifest.cluster == settings.cluster else ()
@@ -101,7 +101,7 @@ async def replace_peer(
         async with cluster._wait_for_lock() if local else nullcontext():
             if own_incarnation(read(name)) not in (old, None):
                 raise ClusterError(f"{name} has got another disk meanwhile, which stays: see `shardkv status`")
-            _require_unused(cluster, settings, local, f"; {fate}")
+            _require_stopped_and_dir_movable(cluster, settings, local, f"; {fate}")
             _create_new_disk(cluster, read_manifest(cluster.folder), settings, at)
             fate = f"{name} has its new disk: `shardkv status` shows whether it runs"
             if local:
@@ -135,7 +135,9 @@ async def _refuse_if_saving_deleted_files(settings: PeerSettings) -> None:
         raise WrongCall(f"{settings.name} still runs: {why}. Run this command again when the peer has exited by itself")
 
 
-def _require_unused(cluster: LocalCluster, settings: PeerSettings, local: bool, then: str = "") -> None:
+def _require_stopped_and_dir_movable(
+    cluster: LocalCluster, settings: PeerSettings, local: bool, then: str = ""
+) -> None:
     """Raise if the peer is running, or if its directory cannot be set aside. `then` is appended to the message about a
     running peer."""
     name = settings.name
@@ -158,7 +160,7 @@ def _read_peer_settings(folder: Path, name: str) -> PeerSettings:
     return settings
 
 
-def _with_next_incarnation(settings: PeerSettings, tried: int) -> PeerSettings:
+def _with_random_higher_incarnation(settings: PeerSettings, tried: int) -> PeerSettings:
     """Return `settings` with a random new incarnation for this peer, above its current one and above `tried`."""
     known = max(settings.incarnation, tried)
     incarnation = known + 1 + secrets.randbelow(1 << 16)
@@ -203,7 +205,7 @@ async def negotiate_incarnation(
                 continue
             tell(f"{leader} asks its group to accept a new disk of {name}")
             # The group may have accepted the last one without our knowledge.
-            settings = _with_next_incarnation(settings, tried)
+            settings = _with_random_higher_incarnation(settings, tried)
             tried = settings.incarnation
             try:
                 at = await request_disk_replacement(rpc, others[leader], gid, peer, settings.incarnations[peer])

@@ -145,7 +145,7 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
         leader = None
     problems = {row["peer"]: {Problem(row["state"]): ""} for row in members if row["state"] != "running"}
     for row in answering:
-        found = problems[row["peer"]] = dict(_own_problems(row, answering, len(voters)))
+        found = problems[row["peer"]] = dict(_leader_independent_problems(row, answering, len(voters)))
         if leader is not None and found.keys() <= PROBLEMS_THAT_STILL_VOTE:
             found.update(_follower_problems(row, leader, leader["commit"] if goal is None else goal))
     for peer in problems.keys() - voters - learners:  # no leader with the newest log sends it anything
@@ -155,7 +155,9 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
     return GroupHealth(gid, rows, voters, learners, leader, problems)
 
 
-def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -> Iterator[tuple[Problem, str]]:
+def _leader_independent_problems(
+    row: AnsweredRow, group: Sequence[AnsweredRow], voters: int
+) -> Iterator[tuple[Problem, str]]:
     """Yield each problem of the peer `row` that does not depend on the leader, with its message."""
     if any(other["level"] > row["level_max"] for other in group):
         yield Problem.TOO_OLD, "its group refuses it: restart it with a newer version"

@@ -261,7 +261,7 @@ async def request_disk_replacement(
             raise CallFailed(f"{address} answered {body!r:.100}", sent=True)
 
 
-async def shut_down(rpc: RpcClient, address: str, timeout_s: float = 2.0) -> bool:
+async def request_peer_shutdown(rpc: RpcClient, address: str, timeout_s: float = 2.0) -> bool:
     """Ask a peer to hand over leadership and end. Returns whether it has accepted."""
     try:
         await _ask(rpc, address, Method.PEER_SHUTDOWN, timeout_s)

@@ -20,7 +20,7 @@ from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.manifest import Manifest
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
-from shardkv.tools.cluster.remote.peer_calls import PeerRow, network, peer_statuses, shut_down
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, network, peer_statuses, request_peer_shutdown
 from shardkv.tools.cluster.remote.search import PeerSearch
 
 CONTROLLERS_TIMEOUT_S = 5.0
@@ -93,7 +93,9 @@ class RunningCluster:
     async def stop(self, addresses: Mapping[str, str]) -> list[str]:
         """Ask the peers in `addresses` to shut down. Returns the names of those that have accepted; they may still take
         a moment. Raises `ClusterError` if one has refused."""
-        left = {name: address for name, address in addresses.items() if not await shut_down(self.rpc, address)}
+        left = {
+            name: address for name, address in addresses.items() if not await request_peer_shutdown(self.rpc, address)
+        }
         why: dict[str, str] = {}
         with suppress(Denied):
             answering = await peer_statuses(self.rpc, left, denied=why)

@@ -27,7 +27,7 @@ from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group
 from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, running, state_word
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_TIMEOUT_S, ControllerView, fetch_controller_view
-from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid_from_peer_name, unfinished
+from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid_from_peer_name, pending_operator_steps
 from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 
 FIRST_POLL_BACKOFF_S = 0.1
@@ -57,7 +57,9 @@ async def operator_steps_after_up(cluster: RunningCluster, situation: Situation,
             if renewal := [step for step in health.steps if step.kind == "renew"]:
                 return renewal
     alive = frozenset(name for name, pid in cluster.known.pids.items() if pid is not None)
-    steps = unfinished(replace(situation, leading=situation.groups if is_up else frozenset(), running=alive))
+    steps = pending_operator_steps(
+        replace(situation, leading=situation.groups if is_up else frozenset(), running=alive)
+    )
     return [step for step in steps if step.is_due or not is_up]
 
 
@@ -168,7 +170,7 @@ async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mappi
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
     health = replace(health, unresolved=found.unresolved, errors=situation.errors)
-    return replace(health, steps=unfinished(_complete_situation(situation, health, retired, found.old)))
+    return replace(health, steps=pending_operator_steps(_complete_situation(situation, health, retired, found.old)))
 
 
 def _complete_situation(

@@ -120,7 +120,7 @@ class OperatorStep(NamedTuple):
         return f"{self.text}: {self.advice}" if self.commands else self.text
 
 
-def unfinished(situation: Situation) -> list[OperatorStep]:
+def pending_operator_steps(situation: Situation) -> list[OperatorStep]:
     """List what is unfinished, in the order in which it should be done. Later steps may show only when these are
     done."""
     steps = []

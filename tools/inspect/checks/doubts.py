@@ -24,10 +24,15 @@ from shardkv.tools.inspect.checks.old_disks import OldDiskWrites, WriteOnlyOnOld
 from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_starts
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
-from shardkv.tools.inspect.checks.shard_check import committed_config, knows_shard, last_change_reached, shard_check
+from shardkv.tools.inspect.checks.shard_check import (
+    committed_config,
+    find_stale_groups,
+    knows_shard,
+    latest_move_step_of_shard,
+)
 from shardkv.tools.inspect.cluster.collect_facts import refresh_facts
 from shardkv.tools.inspect.cluster.discovery import InspectScope
-from shardkv.tools.inspect.cluster.event_log import EventLogSummary, ignore_disk_replacements
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary, drop_false_stale_starts
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, group_histories
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.peer_traces import readable_traces
@@ -77,7 +82,7 @@ class Doubt(NamedTuple):
         return self.text if self.kind == "unread" else f"not known: {self.text}"
 
 
-class _ShardMoves(NamedTuple):
+class _ShardMoveHistory(NamedTuple):
     """The shard moves that the controllers know of. `last` is the number of their latest change (0 if none is known),
     and `rows` has a (change, shard, old gid, new gid) for each move."""
 
@@ -111,7 +116,7 @@ class AvailableDisks(PeerCache):
         return classify_disks(list(self.disks.values()), self.scope)
 
     @cached_property
-    def _moves(self) -> _ShardMoves:
+    def _moves(self) -> _ShardMoveHistory:
         known = committed_config(self._members.groups.get(0))
         # The disks' facts usually list all moves, which saves reading the controllers' logs.
         if known and 0 < known.records.current <= MAX_CONFIGS_COMPARED:
@@ -120,7 +125,7 @@ class AvailableDisks(PeerCache):
             # Its moves come from the stored list of configurations, which may lack the last one.
             given = {shard: new for _, shard, _, new in known.changes}
             if latest == known.records.current and given == dict(enumerate(known.records.owners)):
-                return _ShardMoves(known.records.current, known.changes)
+                return _ShardMoveHistory(known.records.current, known.changes)
         owners: dict[int, int] = {}
         moves = []
         for config in self.configurations:
@@ -128,7 +133,7 @@ class AvailableDisks(PeerCache):
                 if gid != (old := owners.get(shard, NO_OWNER_GID)):
                     moves.append((config.num, shard, old, gid))
                     owners[shard] = gid
-        return _ShardMoves(self.configurations[-1].num if self.configurations else 0, moves)
+        return _ShardMoveHistory(self.configurations[-1].num if self.configurations else 0, moves)
 
     def facts_of(self, gid: int) -> list[DiskFacts]:
         """Return the facts of a group's disks."""
@@ -276,7 +281,7 @@ class AvailableDisks(PeerCache):
         missed = (
             step.num
             for shard, step in steps
-            if step.is_missed(last_change_reached(facts, shard), knows_shard(facts, shard))
+            if step.is_missed(latest_move_step_of_shard(facts, shard), knows_shard(facts, shard))
         )
         return min(missed, default=0)
 
@@ -309,7 +314,9 @@ class AvailableDisks(PeerCache):
         for any shard), or 0."""
         facts = [one for gid in self.gids if gid for one in self.facts_of(gid)]
         shards = {number for one in facts for number in (*(one.shards or ()), *one.moves)}
-        return max((last_change_reached(facts, number)[0] for number in shards if shard in (None, number)), default=0)
+        return max(
+            (latest_move_step_of_shard(facts, number)[0] for number in shards if shard in (None, number)), default=0
+        )
 
     def _serves_at_end(self, gid: int, shard: int) -> bool:
         """Return whether a stored state of group `gid` serves `shard`, and no disk of the group records a later move
@@ -317,12 +324,14 @@ class AvailableDisks(PeerCache):
         facts = self.facts_of(gid)
         records = (record for one in facts if (record := (one.shards or {}).get(shard)))
         return any(
-            record.state == "serving" and record.num == last_change_reached(facts, shard)[0] for record in records
+            record.state == "serving" and record.num == latest_move_step_of_shard(facts, shard)[0] for record in records
         )
 
     def _serving_group(self, shard: int) -> int | None:
         latest = (
-            gid for gid in self.gids if last_change_reached(self.facts_of(gid), shard)[0] == self._last_change(shard)
+            gid
+            for gid in self.gids
+            if latest_move_step_of_shard(self.facts_of(gid), shard)[0] == self._last_change(shard)
         )
         return next((gid for gid in latest if self._serves_at_end(gid, shard)), None)
 
@@ -330,7 +339,7 @@ class AvailableDisks(PeerCache):
         """Return whether the disks of group `gid` end before the group gained or lost `shard`. The caller knows that
         another group serves the shard."""
         moves = (num for num, moved, old, new in self._moves.rows if moved == shard and gid in (old, new))
-        done = last_change_reached(self.facts_of(gid), shard)
+        done = latest_move_step_of_shard(self.facts_of(gid), shard)
         return self._serves_at_end(gid, shard) or any(done < (num, True) for num in moves)
 
     # --- what is wrong -----------------------------------------------------------------------------------------------
@@ -383,9 +392,9 @@ def mismatch_doubts(
     known = committed_config(members.groups.get(0))
     # A group that was given up is expected to have missed its moves.
     in_use = {gid: group for gid, group in members.groups.items() if not known or gid not in known.records.retired}
-    missed = list(shard_check(in_use, known))
+    missed = list(find_stale_groups(in_use, known))
     for gid, group in members.groups.items():
-        events = ignore_disk_replacements(event_logs, group.disks)
+        events = drop_false_stale_starts(event_logs, group.disks)
         compared = [] if gid in explained else list(compare_replicas(group))
         # A finding about the whole group is a fork or a majority's loss, so it counts by itself.
         of_all = [finding for finding in compared if finding.place == group.place]

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from shardkv.peer.cut_entries import list_cut_entry_files
-from shardkv.peer.rescue_marker import is_marked
-from shardkv.places import parse_peer_name, peer_name, rescued_copy
+from shardkv.peer.rescue_marker import is_sole_copy_and_marked
+from shardkv.places import newest_rescued_copy, parse_peer_name, peer_name
 from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
@@ -57,14 +57,14 @@ def _undamaged_disk_warnings(disk: InspectedDisk) -> Iterator[Finding]:
     """Report what may be wrong or unchecked on a disk without damage: a rescued copy, a peer of an older release, or a
     user's own state machine."""
     # A peer makes such a copy if its files are deleted, moved or replaced while it runs.
-    if (copy := rescued_copy(disk.place)) is not None:
-        if is_marked(copy):  # the copy is the peer's newest disk, and not the files that were read
+    if (copy := newest_rescued_copy(disk.place)) is not None:
+        if is_sole_copy_and_marked(copy):  # the copy is the peer's newest disk, and not the files that were read
             yield peer_findings.rescued_copy(disk, copy)
         else:
             yield peer_findings.unread_rescued_copy(disk, copy)
     if disk.facts is None:
         # Only a running peer of an older release reports neither damage nor facts.
-        yield peer_findings.older_release(disk)
+        yield peer_findings.peer_too_old_to_check(disk)
     elif disk.facts.own_machine:
         # The state of a user's own state machine is checked only by its checksums.
         yield peer_findings.custom_state_machine(disk)
@@ -112,7 +112,7 @@ def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, 
     """Return the advice for a damaged disk, which depends on where else its data may still exist."""
     has_peer_name = parse_peer_name(canonical_peer_path(disk.place).name) is not None
     # The peer saved this copy when its files were deleted or replaced, so it may have everything.
-    if copy := rescued_copy(disk.place):
+    if copy := newest_rescued_copy(disk.place):
         return peer_findings.restore_copy_advice(copy)
     if group is None and whole and not has_peer_name:  # a damaged stray copy is no reason to restore a backup
         return peer_findings.STRAY_COPY_ADVICE
@@ -208,7 +208,7 @@ def no_usable_state_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report a group in which each peer waits for a snapshot that none can send."""
     stateless = [log.label for log in group.reread_logs if _needs_snapshot(log)]
     if group.size and len(stateless) >= max(group.size, len(group.reread_logs)):
-        yield peer_findings.no_state(group, stateless)
+        yield peer_findings.group_without_usable_state(group, stateless)
 
 
 # --- the log of events ------------------------------------------------------------------------------------------------
@@ -234,7 +234,7 @@ def event_log_findings(disk: InspectedDisk, events: EventLogSummary | None) -> I
     # A running peer has recovered from that error, even if its log of events shows no later start.
     runs_again = facts is not None and facts.running
     if death_is_logged and not runs_again:
-        yield peer_findings.died(disk, place, events)
+        yield peer_findings.fatal_error_finding(disk, place, events)
     # The log was found by the directory's name, so it says nothing about another peer's disk in that directory.
     if disk.owner is not None and disk.owner.name == place.name:
         yield from _older_than_event_log(disk, events)

@@ -110,7 +110,7 @@ def corrupt_undo_log(disk: InspectedDisk, text: str) -> Finding:
     return Finding("note", "unreadable", str(disk.place / "past"), text, advice=advice)
 
 
-def older_release(disk: InspectedDisk) -> Finding:
+def peer_too_old_to_check(disk: InspectedDisk) -> Finding:
     """Report a running peer whose release is too old to report all the facts that the checks need."""
     text = "it runs an older release, which tells only its damage and its committed entries"
     advice = "Give its directory instead of its address."
@@ -139,7 +139,7 @@ def entries_cut_by_repair(disk: InspectedDisk, file: Path, *, caught_up: bool, o
     return Finding("note", "repaired", str(disk.place), text, advice=advice)
 
 
-def no_state(group: ReplicaGroup, stateless: Sequence[str]) -> Finding:
+def group_without_usable_state(group: ReplicaGroup, stateless: Sequence[str]) -> Finding:
     """Report a group in which no peer has a usable state, so that the compacted entries are lost."""
     text = "no peer has a state that its log continues: what was compacted is lost"
     cause = "state/ was lost on all peers"
@@ -174,7 +174,7 @@ def unreadable_events(disk: InspectedDisk, events: EventLogSummary) -> Finding:
     return Finding("unchecked", "unreadable", str(events.file), text)
 
 
-def died(disk: InspectedDisk, place: Path, events: EventLogSummary) -> Finding:
+def fatal_error_finding(disk: InspectedDisk, place: Path, events: EventLogSummary) -> Finding:
     """Report the error with which a peer has ended. `place` is its directory, under the peer's name."""
     death = events.deaths[-1]
     evidence = (f"{events.file} says so at {format_time(death.time_ms)}",)

@@ -75,7 +75,7 @@ def has_lost_entries_of_old_disk(group: ReplicaGroup, old: InspectedDisk) -> boo
 # --- a peer that went back in time ------------------------------------------------------------------------------------
 
 
-def _stored_commits(group: ReplicaGroup) -> list[tuple[LogId, PeerLog]]:
+def _stored_commit_positions(group: ReplicaGroup) -> list[tuple[LogId, PeerLog]]:
     """Return (position, log) for the last entry that each peer has stored as committed, highest position first."""
     commits = [(log.shape.position(log.shape.commit) or ZERO_LOG_ID, log) for log in group.logs]
     return sorted(commits, key=lambda commit: commit[0], reverse=True)
@@ -94,7 +94,7 @@ def _may_still_recover_entry(log: PeerLog, at: LogId) -> bool:
 def _lost_entries(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the highest entry that some peer has stored as committed, but that a majority of the voters does not
     hold."""
-    for at, witness in _stored_commits(group):
+    for at, witness in _stored_commit_positions(group):
         # `holds` is None if the entry is compacted, which proves no loss.
         lacking = [
             log for log in group.reread_logs if log.shape.holds(at) is False and not _may_still_recover_entry(log, at)
@@ -271,7 +271,7 @@ def _journaled_forks(group: ReplicaGroup) -> Iterator[Finding]:
 def _different_histories(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the first `log_contradiction` that the positions in the logs show."""
     terms = {log.label: log.shape.term for log in group.reread_logs}
-    for at, witness in _stored_commits(group):
+    for at, witness in _stored_commit_positions(group):
         for log in group.logs:
             if log.shape.holds(at) is not False:
                 continue
@@ -280,7 +280,7 @@ def _different_histories(group: ReplicaGroup) -> Iterator[Finding]:
             rule = log_contradiction(at.term, terms.get(witness.label, math.inf), log.shape.last.term, both_committed)
             if rule == "both committed":
                 yield _fork_finding(
-                    group, [witness.label], replica_findings.different_commits(witness, at, log, theirs)
+                    group, [witness.label], replica_findings.conflicting_commits_evidence(witness, at, log, theirs)
                 )
                 return
             if rule == "later leader":  # in the same term the log may only be shorter: see `_different_entries`

@@ -191,7 +191,7 @@ def journaled_fork(log: PeerLog, line: JournalLine) -> ForkEvidence:
     return ForkEvidence(text, (f"its journal says so at {format_time(line.time_ms)}, in term {line.term}",))
 
 
-def different_commits(witness: PeerLog, at: LogId, log: PeerLog, theirs: LogId) -> ForkEvidence:
+def conflicting_commits_evidence(witness: PeerLog, at: LogId, log: PeerLog, theirs: LogId) -> ForkEvidence:
     """Return the evidence that `witness` has committed `at`, while `log` lacks that entry and has committed
     `theirs`."""
     evidence = (

@@ -70,7 +70,7 @@ def _stored_shards(group: ReplicaGroup) -> Mapping[int, ShardFacts]:
     return max(states, key=lambda facts: facts.applied or (0, 0)).shards or {}
 
 
-def last_change_reached(peers: list[DiskFacts], shard: int) -> tuple[int, bool]:
+def latest_move_step_of_shard(peers: list[DiskFacts], shard: int) -> tuple[int, bool]:
     """Return (change number, is past copying) for the latest move step of `shard` in the states or logs of `peers`. The
     flag is false if the shard is only being copied in. Returns (0, False) if there is no step."""
     # `shards` are from the stored state, and `moves` from the entries after it. A "staging" shard is still being
@@ -80,7 +80,7 @@ def last_change_reached(peers: list[DiskFacts], shard: int) -> tuple[int, bool]:
     return max([(0, False), *steps, *((record.num, record.state != "staging") for record in records)])
 
 
-def shard_check(
+def find_stale_groups(
     groups: Mapping[int, ReplicaGroup], known: CommittedConfig | None, *, has_restore: bool = False
 ) -> Iterator[Finding]:
     """Yield a fault for each group, including the controllers, whose disks are older than the other groups show they
@@ -97,11 +97,13 @@ def shard_check(
     # Without controllers (`known` is None), a group is still shown to be old if another has taken over its shard.
     required = required_move_steps(known.changes if known else (), known.records.current if known else None, shards)
     for gid in shards:
-        if missed := _missed_steps(groups[gid], required.get(gid, {})):
+        if missed := _missing_move_steps(groups[gid], required.get(gid, {})):
             yield cluster_findings.stale_group(groups[gid], missed, with_controllers=known is not None)
 
 
-def _missed_steps(group: ReplicaGroup, required: Mapping[int, RequiredMoveStep]) -> list[tuple[int, RequiredMoveStep]]:
+def _missing_move_steps(
+    group: ReplicaGroup, required: Mapping[int, RequiredMoveStep]
+) -> list[tuple[int, RequiredMoveStep]]:
     """Return (shard, step) for each `required` move step that is missing from the group's disks. Empty if too few disks
     were read to prove that."""
     peers = facts_if_quorum_readable(group)
@@ -110,7 +112,7 @@ def _missed_steps(group: ReplicaGroup, required: Mapping[int, RequiredMoveStep])
     return [
         (shard, step)
         for shard, step in sorted(required.items())
-        if step.is_missed(last_change_reached(peers, shard), knows_shard(peers, shard))
+        if step.is_missed(latest_move_step_of_shard(peers, shard), knows_shard(peers, shard))
     ]
 
 
@@ -197,7 +199,7 @@ def may_have_stray_shard_copy(group: ReplicaGroup, known: CommittedConfig) -> bo
     for shard, owner in enumerate(known.records.owners):
         if group.gid in (0, owner):  # the controllers have no shards, and the owner's copy is the right one
             continue
-        num, is_past_copying = last_change_reached(peers, shard)
+        num, is_past_copying = latest_move_step_of_shard(peers, shard)
         record = _stored_shards(group).get(shard)
         is_only_in_log = record is None or record.num < num  # so no stored state shows what the step has left
         is_serving = record is not None and record.state == "serving"

@@ -342,7 +342,7 @@ def _build_cluster_folder(path: Path, inside: list[Path]) -> ClusterFolder:
     The file is read without the secrets beside it, which only the cluster's own user may read.
     """
     try:
-        return _from_manifest(path, read_toml(path / MANIFEST_FILE))
+        return _cluster_folder_from_manifest(path, read_toml(path / MANIFEST_FILE))
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings
         group_sizes = Counter(name[0] for peer in inside if (name := parse_peer_name(peer.name)))
         # A group's replicas run on different machines. So several in one folder, without settings, were gathered.
@@ -351,12 +351,12 @@ def _build_cluster_folder(path: Path, inside: list[Path]) -> ClusterFolder:
     except OSError as error:
         return ClusterFolder(path, whole=False, unreadable=error.strerror or str(error))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        # It is not TOML, or `_from_manifest` has met a missing key or a value of the wrong type.
+        # It is not TOML, or `_cluster_folder_from_manifest` has met a missing key or a value of the wrong type.
         why = f"it is not the file of a cluster ({type(error).__name__}: {without_secrets(str(error))})"
         return ClusterFolder(path, whole=False, unreadable=why)
 
 
-def _from_manifest(path: Path, manifest: Mapping[str, Any]) -> ClusterFolder:
+def _cluster_folder_from_manifest(path: Path, manifest: Mapping[str, Any]) -> ClusterFolder:
     cluster = bytes.fromhex(manifest["cluster"]).hex()
     local = manifest.get("local", True) is True
     groups = {int(gid): group for gid, group in manifest["groups"].items()}

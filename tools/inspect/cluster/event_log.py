@@ -47,7 +47,7 @@ class StaleDiskStart:
 
     `since_ms` is the time of the previous run's last event. `ahead` is true if this start found a later log entry than
     the previous start did. The disk may then be a copy made during the previous run, or a new disk that has run in
-    between and logged its events elsewhere. `ignore_disk_replacements` clears `ahead` where the disk's journal rules
+    between and logged its events elsewhere. `drop_false_stale_starts` clears `ahead` where the disk's journal rules
     out a new disk.
     """
 
@@ -94,7 +94,7 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
         return EventLogSummary(file, unreadable=error.strerror or str(error))
 
 
-def ignore_disk_replacements(
+def drop_false_stale_starts(
     event_logs: Mapping[Path, EventLogSummary | None], disks: Iterable[InspectedDisk]
 ) -> dict[Path, EventLogSummary | None]:
     """Return a copy of the event log summaries `event_logs` without the apparent rollbacks that were really a change to

@@ -10,7 +10,12 @@ from typing import Literal
 
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary
-from shardkv.tools.inspect.cluster.scenario_record import EXIT_AT_CRASH_POINT, EXIT_BY_ERROR, EXIT_ORDERED, read_record
+from shardkv.tools.inspect.cluster.scenario_record import (
+    EXIT_AT_CRASH_POINT,
+    EXIT_BY_ERROR,
+    EXIT_BY_TEST_STEP,
+    read_record,
+)
 
 
 @dataclass(frozen=True)
@@ -45,7 +50,7 @@ def _exits_recorded_by_test(place: Path) -> Iterator[KnownProcessExit]:
     if (record := read_record(place.parent)) is None:
         return
     for known in record.exits:
-        if known.peer == place.name and known.how in (EXIT_ORDERED, EXIT_AT_CRASH_POINT):
+        if known.peer == place.name and known.how in (EXIT_BY_TEST_STEP, EXIT_AT_CRASH_POINT):
             yield KnownProcessExit("kill", known.time_ms, f"is down: {known.why}")
         elif (
             known.peer == place.name and known.how == EXIT_BY_ERROR and record.is_virtual

@@ -88,11 +88,11 @@ def read_trace(place: Path, others: Iterable[PeerTrace] = (), compared: str = ""
     if is_address(place):
         answers = _read_digest_rows(place) if compared else ask("trace", place)
     else:
-        answers = ask("trace", place, known=_known_ranges(others), compared=compared)
+        answers = ask("trace", place, known=_ranges_covered_by_other_traces(others), compared=compared)
     return _parse_trace(place, answers, compared)
 
 
-def _known_ranges(others: Iterable[PeerTrace]) -> list[tuple[int, int, int]]:
+def _ranges_covered_by_other_traces(others: Iterable[PeerTrace]) -> list[tuple[int, int, int]]:
     """Return (gid, first, last) for each range of committed entries that `others` already cover, and that the next
     trace may therefore leave out."""
     # Another trace stands in only if no entry of it is damaged, and if it has not left out its own past: it has
@@ -112,11 +112,11 @@ def _parse_trace(place: Path, answers: Iterator[Row], compared: str = "") -> Pee
     # after another peer, so is the event log.
     if not compared and place.name == trace.name:
         trace.known_ends = known_ends(place, read_event_log(place))
-    _fill_trace(trace, answers)
+    _add_answer_rows_to_trace(trace, answers)
     return trace
 
 
-def _fill_trace(trace: PeerTrace, answers: Iterable[Row]) -> None:
+def _add_answer_rows_to_trace(trace: PeerTrace, answers: Iterable[Row]) -> None:
     """Sort the objects of an answer into the fields of a trace, and drop those of an unknown type."""
     kinds = {
         "journal": trace.journal,
@@ -173,7 +173,7 @@ def _read_in_batches(
     while rest := places[done:]:
         if directories := list(takewhile(lambda place: not is_address(place), rest)):
             with suppress(Unreadable):
-                for answer in ask("traces", *directories, known=_known_ranges(traces)):
+                for answer in ask("traces", *directories, known=_ranges_covered_by_other_traces(traces)):
                     traces.append(_parse_trace(places[done], iter(answer["trace"])))
                     done += 1
                 continue

@@ -19,7 +19,7 @@ RECORD_FILE = "test.json"
 MAX_RECORD_FILE_BYTES = 32 << 20
 MAX_TIMESTAMP_MS = 253_402_300_799_000
 """The end of the year 9999. No number in a record is greater."""
-EXIT_ORDERED, EXIT_AT_CRASH_POINT, EXIT_BY_ERROR, EXIT_UNEXPLAINED = "ordered", "planned", "error", "unexplained"
+EXIT_BY_TEST_STEP, EXIT_AT_CRASH_POINT, EXIT_BY_ERROR, EXIT_UNEXPLAINED = "ordered", "planned", "error", "unexplained"
 """How a peer can end: at once by a step such as `kill`, at a crash point, by an error of its own, or in another way."""
 
 
@@ -27,7 +27,7 @@ EXIT_ORDERED, EXIT_AT_CRASH_POINT, EXIT_BY_ERROR, EXIT_UNEXPLAINED = "ordered", 
 class KnownExit:
     """The end of a peer's process as the test recorded it, which is more exact than what the disk shows.
 
-    `why` is worded to follow "is down: ". `how` is `EXIT_ORDERED`, `EXIT_AT_CRASH_POINT`, `EXIT_BY_ERROR` or
+    `why` is worded to follow "is down: ". `how` is `EXIT_BY_TEST_STEP`, `EXIT_AT_CRASH_POINT`, `EXIT_BY_ERROR` or
     `EXIT_UNEXPLAINED`. `source` is the source location of the test step that ordered it.
     """
 
@@ -93,7 +93,9 @@ def _read_file(file: Path, modified_ns: int) -> ScenarioRecord | None:
     """Parse the record in `file`, or return None if it is invalid. `modified_ns` is only part of the cache key, so that
     a changed file is read again."""
     try:
-        record: ScenarioRecord = _checked(ScenarioRecord, json.loads(read_text(file, MAX_RECORD_FILE_BYTES)))
+        record: ScenarioRecord = _typed_value_from_json(
+            ScenarioRecord, json.loads(read_text(file, MAX_RECORD_FILE_BYTES))
+        )
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     return record
@@ -102,14 +104,14 @@ def _read_file(file: Path, modified_ns: int) -> ScenarioRecord | None:
 _field_types = lru_cache(get_type_hints)
 
 
-def _checked(kind: Any, value: Any) -> Any:
+def _typed_value_from_json(kind: Any, value: Any) -> Any:
     """Build a value of this type from its JSON. Raises `ValueError`, `TypeError` or `KeyError` if it does not fit."""
     if isinstance(kind, type) and is_dataclass(kind):
-        return kind(**{name: _checked(hint, value[name]) for name, hint in _field_types(kind).items()})
+        return kind(**{name: _typed_value_from_json(hint, value[name]) for name, hint in _field_types(kind).items()})
     if get_origin(kind) is list and type(value) is list:
-        return [_checked(get_args(kind)[0], item) for item in value]
+        return [_typed_value_from_json(get_args(kind)[0], item) for item in value]
     if type(None) in get_args(kind):
-        return None if value is None else _checked(get_args(kind)[0], value)
+        return None if value is None else _typed_value_from_json(get_args(kind)[0], value)
     is_right_type = type(value) is kind or (kind, type(value)) == (float, int)
     if not is_right_type or (kind in (int, float) and not 0 <= value <= MAX_TIMESTAMP_MS):
         raise ValueError(f"{value!r:.40} is no {kind}")

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from shardkv.raftlog.types import ZERO_LOG_ID
 from shardkv.tools.inspect.consistency_rules import required_move_steps
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.read_facts import read_facts, shards_in
+from shardkv.tools.inspect.disk.read_facts import read_facts, shard_facts_in_state
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFacts, ShardFacts
 
@@ -96,7 +96,7 @@ def _first_usable_peer(peers: Sequence[_ImportedPeer]) -> _ImportedPeer | None:
 def _shard_facts_at_log_end(peer: _ImportedPeer, shards: int) -> Mapping[int, ShardFacts]:
     with open_peer(peer.directory) as opened, opened.view(shards or None) as view:
         with open_overlay_replayer(view, to_the_end=True) as replayer:
-            return {row[0]: ShardFacts(*row[1:]) for row in shards_in(view.machine, replayer.view)}
+            return {row[0]: ShardFacts(*row[1:]) for row in shard_facts_in_state(view.machine, replayer.view)}
 
 
 def _stale_group_problems(

@@ -435,7 +435,13 @@ def _write_repaired_peer(
         log, state = envs["log"], envs["state"]
         base, _ = plan.base
         kept = _kept_log(log, base.index + 1, plan.last)
-        make_environment(made, log.stamp, log.engine.tables, kept, lambda txn: _finish_log(txn, plan, survey, summary))
+        make_environment(
+            made,
+            log.stamp,
+            log.engine.tables,
+            kept,
+            lambda txn: _write_log_meta_and_journal(txn, plan, survey, summary),
+        )
         rows: Iterator[Record] = _kept_state(state) if plan.state else iter(())
         make_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else init_empty_state)
         findings = verify_peer(made).findings
@@ -454,7 +460,7 @@ def _kept_log(env: DamagedEnvironment, first: int, last: int) -> Iterator[Record
             yield table, key, payload
 
 
-def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: Row) -> None:
+def _write_log_meta_and_journal(txn: WriteTxn, plan: RepairPlan, survey: DamageSurvey, summary: Row) -> None:
     hard = plan.hard
     if plan.way not in LOSSLESS_REPAIR_WAYS:
         # A start takes a log that ends before `log_end` for a loss, so that must follow the cut. `highest` bounds what

@@ -28,9 +28,9 @@ from shardkv.tools.inspect.messages.json_lines import (
     Elected,
     EntryEvent,
     MembersChanged,
-    Move,
+    MoveStepEvent,
     NewEpoch,
-    Repaired,
+    RepairsRecorded,
 )
 from shardkv.wire.protocol import (
     DeleteShard,
@@ -95,16 +95,18 @@ def _shard_group_events(data: bytes) -> Iterator[EntryEvent]:
         case ListShards() if epoch:
             yield NewEpoch(epoch)
         case Freeze(shard, num, gid):
-            yield Move("freeze", shard, num, gid)
+            yield MoveStepEvent("freeze", shard, num, gid)
         case Install(shard, num, summary):
-            yield Move("install", shard, num, rows=summary.rows)
+            yield MoveStepEvent("install", shard, num, rows=summary.rows)
         case InstallChunk(shard, num, _, b""):
-            yield Move(PROBE_MOVE_STEP, shard, num)
+            yield MoveStepEvent(PROBE_MOVE_STEP, shard, num)
         # It must not be mistaken for the first rows, if those are compacted.
         case LiveChunk(shard, num, after) if after:
-            yield Move(PROBE_MOVE_STEP, shard, num)
+            yield MoveStepEvent(PROBE_MOVE_STEP, shard, num)
         case _ if isinstance(command, ShardMoveCommand):
-            yield Move(_MOVE_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num)
+            yield MoveStepEvent(
+                _MOVE_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num
+            )
 
 
 def _controller_events(operation: Operation) -> Iterator[EntryEvent]:
@@ -120,7 +122,7 @@ def controller_record_event(key: bytes, value: bytes) -> EntryEvent | None:
     """Return the event that a controllers' record (`key` and `value`, from a put or from the state) represents, or None
     if it represents none. Raises `CodecError`."""
     if key == REPAIRS_KEY.encode():
-        return Repaired([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
+        return RepairsRecorded([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
     if key == CURRENT_CONFIG_KEY.encode():
         return config_record_of(unpack_config(value), "current")
     if key == NEXT_CHANGE_KEY.encode():

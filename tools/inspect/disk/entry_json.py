@@ -21,7 +21,7 @@ from shardkv.tools.inspect.disk.entry_text import EntryFormatter
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead
 from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
 from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
-from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_bytes
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_text_or_hex
 from shardkv.wire.protocol import Command, KeyCommand, Put, Transact, decode_command, keys_of
 
 ENTRY_KIND_NAMES = {kind: kind.name.lower() for kind in EntryKind}
@@ -62,10 +62,10 @@ class DisplayStyle:
         """Create a new formatter for this style."""
         if self.salt is not None and self.keep_keys:
             return EntryFormatter(
-                controller=self.controller, hide=partial(redacted, salt=self.salt), members=self.members
+                controller=self.controller, hide=partial(salted_hash_and_length, salt=self.salt), members=self.members
             )
         if self.salt is not None:
-            return EntryFormatter(show=partial(redacted, salt=self.salt), members=self.members)
+            return EntryFormatter(show=partial(salted_hash_and_length, salt=self.salt), members=self.members)
         show = bytes.hex if self.in_hex and not self.exact else None
         return EntryFormatter(controller=self.controller, show=show, members=self.members)
 
@@ -167,7 +167,7 @@ def describe_operation(one: DecodedOperation, style: DisplayStyle, formatter: En
         row["seq"] = operation.seq
     if operation.token is not None and not style.brief:
         row["token"] = (
-            operation.token.hex() if len(operation.token) == TOKEN_ID_BYTES else format_bytes(operation.token)
+            operation.token.hex() if len(operation.token) == TOKEN_ID_BYTES else format_text_or_hex(operation.token)
         )
     if style.author is not None:
         row["by"] = style.author(operation.token)
@@ -247,8 +247,8 @@ def to_json_value(value: Any, style: DisplayStyle = DEFAULT_STYLE) -> Any:
     """Convert a value for JSON: bytes become text and stay whole, also inside lists and maps."""
     if type(value) is bytes:
         if style.salt is not None:
-            return redacted(value, style.salt)
-        return value.hex() if style.in_hex else format_bytes(value, len(value))
+            return salted_hash_and_length(value, style.salt)
+        return value.hex() if style.in_hex else format_text_or_hex(value, len(value))
     if isinstance(value, tuple | list):
         return [to_json_value(item, style) for item in value]
     if isinstance(value, dict):
@@ -256,7 +256,7 @@ def to_json_value(value: Any, style: DisplayStyle = DEFAULT_STYLE) -> Any:
     return value
 
 
-def redacted(data: bytes, salt: str) -> str:
+def salted_hash_and_length(data: bytes, salt: str) -> str:
     """Return a short salted hash of the data, and its length."""
     return f"#{blake2b(data, key=bytes.fromhex(salt), digest_size=5).hexdigest()} ({len(data)} bytes)"
 

@@ -141,7 +141,7 @@ class EntryFormatter:
             return self._format_lock(command) or f"transact: {self._format_transaction(command)}"
         if isinstance(command, Expire):
             return "expire the keys whose time is over"
-        return _format_move(command) or self._format_fields(command)
+        return _format_move_step_command(command) or self._format_fields(command)
 
     def format_for_key(self, command: Command | None, key: bytes) -> str | None:
         """Describe what a transaction, or a chunk of a live shard copy, does to `key`.
@@ -312,7 +312,7 @@ def _format_condition(version: int | None) -> str:
     return f" if it has version {version}" if version else " if it is missing"
 
 
-def _format_move(command: Command) -> str:
+def _format_move_step_command(command: Command) -> str:
     """Describe a command that the controllers send to a group. Return "" for any other."""
     match command:
         case Freeze(shard, num, gid):

@@ -12,9 +12,9 @@ from shardkv.machine.versioned import ROWS_TABLE, StoredRow, decode_row
 from shardkv.raftlog.machine import Operation
 from shardkv.tools.inspect.disk.entry_json import keys_in
 from shardkv.tools.inspect.disk.entry_text import did_txn_write, format_outcome
-from shardkv.tools.inspect.disk.stored_state import Replayer, reply_row
+from shardkv.tools.inspect.disk.stored_state import Replayer, session_reply_row
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.wire.protocol import Command, Expire, GroupCommand, Identify, KeyCommand, RaiseFloor, Transact
+from shardkv.wire.protocol import Command, Expire, GroupWideCommand, Identify, KeyCommand, RaiseFloor, Transact
 from shardkv.wire.replies import ok_field_count
 
 
@@ -44,7 +44,7 @@ class AppliedOperation(NamedTuple):
         """Return the operation's outcome as in `inspect history --json`: {effect, code, fields, tick, told_by,
         text}."""
         command, changed = self.command, self.has_changed
-        reply = reply_row(self.reply, 1 if command is None else ok_field_count(command))
+        reply = session_reply_row(self.reply, 1 if command is None else ok_field_count(command))
         if changed and isinstance(command, KeyCommand):  # the change may only be that it has found a key expired
             changed = reply["code"] == "OK" and (
                 not isinstance(command, Transact) or did_txn_write(command, reply["fields"][0])
@@ -90,7 +90,7 @@ def shard_for(command: Command, shards: int) -> int | None:
     """Return the shard of a command, or None if it is for all shards."""
     if isinstance(command, KeyCommand):
         return shard_of(command.key, shards)
-    return None if isinstance(command, GroupCommand) else command.shard
+    return None if isinstance(command, GroupWideCommand) else command.shard
 
 
 def _affected_shard_records(

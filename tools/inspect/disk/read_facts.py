@@ -19,7 +19,7 @@ from shardkv.ctrler.config_store import (
     NEXT_CHANGE_KEY,
     CancelMode,
     config_key,
-    request_key,
+    request_outcome_key,
     unpack_change,
     unpack_config,
     unpack_past_config,
@@ -52,7 +52,7 @@ from shardkv.tools.inspect.disk.readable_entries import members_in
 from shardkv.tools.inspect.disk.stored_state import controller_record, open_overlay_replayer
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED
-from shardkv.tools.inspect.messages.json_lines import Elected, Move
+from shardkv.tools.inspect.messages.json_lines import Elected, MoveStepEvent
 from shardkv.tools.inspect.text.formatting import Row
 
 
@@ -72,7 +72,7 @@ class UnappliedMembershipsAndMoves:
         if entry.kind is EntryKind.MEMBERSHIP:
             self.members[entry.index] = members_in(entry)
         for move in events_of(entry):
-            if isinstance(move, Move):
+            if isinstance(move, MoveStepEvent):
                 reached = move.num, move.step not in COPY_ONLY_MOVE_STEPS
                 self.moves[move.shard] = max(reached, self.moves.get(move.shard, reached))
 
@@ -109,13 +109,13 @@ def read_facts(directory: Path, with_state: bool = True) -> Row:
             with suppress(StoreError, CodecError), peer.view() as view:
                 return peer_facts(peer, view)
         with peer.log.read() as log:
-            return {**_identity(peer), **_log_facts(peer, log, (ZERO_LOG_ID, EMPTY_MEMBERSHIP), None)}
+            return {**_owner_and_run_status(peer), **_log_facts(peer, log, (ZERO_LOG_ID, EMPTY_MEMBERSHIP), None)}
 
 
 def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedMembershipsAndMoves | None = None) -> Row:
     """Return the facts of a peer. `unapplied` saves reading the end of the log, if the caller has done that in this
     view."""
-    found, applied = _identity(peer), ZERO_LOG_ID
+    found, applied = _owner_and_run_status(peer), ZERO_LOG_ID
     if view.log is not None:
         applied, members, state_hash = read_applied(view.meta)
         found |= _log_facts(peer, view.log, (applied, members), unapplied)
@@ -123,7 +123,7 @@ def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedMembershipsAn
         if applied.index < found["base"]:
             return found  # the log does not continue the state
     if peer.stamp.gid:
-        found |= {"shards": list(shards_in(view.machine, view.state)), "epoch": stored_epoch(view.state)}
+        found |= {"shards": list(shard_facts_in_state(view.machine, view.state)), "epoch": stored_epoch(view.state)}
     elif peer.is_controller:
         with suppress(CodecError, CorruptLog):  # a kvsrv may have other keys, and a log may contradict its state
             found |= _configurations(view, applied, is_renewed(peer.stamp.incarnation))
@@ -137,13 +137,13 @@ def custom_machine_facts(
     has applied."""
     applied, members, _ = read_applied(meta)
     return (
-        _identity(peer)
+        _owner_and_run_status(peer)
         | _log_facts(peer, log, (applied, members), unapplied)
         | {"applied": applied, "own_machine": True}
     )
 
 
-def _identity(peer: OpenPeer) -> Row:
+def _owner_and_run_status(peer: OpenPeer) -> Row:
     stamp = peer.stamp
     owner = [stamp.cluster.hex(), stamp.gid, stamp.peer, stamp.incarnation]
     return {
@@ -296,7 +296,7 @@ def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
 # --- shards and configurations ---------------------------------------------------------------------------------------
 
 
-def shards_in(machine: VersionedMachine, state: ReadTxn) -> Iterator[tuple[int, str, int, int]]:
+def shard_facts_in_state(machine: VersionedMachine, state: ReadTxn) -> Iterator[tuple[int, str, int, int]]:
     """Yield each shard that a group has or had, with the fields of `disk_facts.ShardFacts`."""
     for shard, record in enumerate(machine.records(state, slice(None))):
         if record.state is not State.ABSENT:
@@ -313,7 +313,7 @@ def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
         value = partial(controller_record, view.machine, replayer.view)
 
         def read() -> tuple[bytes | None, ...]:
-            outcomes = (request_key(one.id) for one in unpack_repairs(value(REPAIRS_KEY)).asked)
+            outcomes = (request_outcome_key(one.id) for one in unpack_repairs(value(REPAIRS_KEY)).asked)
             return tuple(
                 map(value, (CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, REPAIRS_KEY, RESTORE_IN_PROGRESS_KEY, *outcomes))
             )

@@ -54,8 +54,8 @@ from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
 from shardkv.tools.inspect.text.formatting import (
     CLIENT_ID_HEX_DIGITS,
     Row,
-    format_bytes,
     format_position,
+    format_text_or_hex,
     parse_displayed_key,
 )
 from shardkv.wire.limits import MAX_KEY_BYTES
@@ -335,7 +335,7 @@ def scan(directory: Path, through_log: bool, shards: int | None, committed: int 
 
 def key_text(key: bytes, in_hex: bool) -> str:
     """Show a whole key: in hex if it is binary or `in_hex` is true, else as text."""
-    return key.hex() if in_hex else format_bytes(key, MAX_KEY_BYTES)
+    return key.hex() if in_hex else format_text_or_hex(key, MAX_KEY_BYTES)
 
 
 def key_row_for_typed_key(state_view: StateView, key: bytes, in_hex: bool) -> Row:
@@ -474,7 +474,7 @@ def _shard_row(shard: int, record: ShardRecord) -> Row:
 def _value_row(state_view: StateView, row: versioned.StoredRow, in_hex: bool) -> Row:
     version, data, expires_ms = row
     data = mask_token_verifiers(data) if state_view.is_controller else data
-    value: Any = data.hex() if in_hex else format_bytes(data, len(data))
+    value: Any = data.hex() if in_hex else format_text_or_hex(data, len(data))
     if state_view.is_controller and not in_hex:
         with suppress(CodecError):
             value = to_json_value(loads_stored(data))  # a record of the configuration
@@ -522,11 +522,11 @@ def _session_row(key: bytes, payload: bytes) -> Row:
         "last_tick": found.last_tick,
         "acked_below": found.acked_below,
         "horizon": found.horizon,
-        "replies": [{"seq": seq, **reply_row(reply)} for seq, reply in found.replies],
+        "replies": [{"seq": seq, **session_reply_row(reply)} for seq, reply in found.replies],
     }
 
 
-def reply_row(body: bytes | int, fields: int = 1) -> Row:
+def session_reply_row(body: bytes | int, fields: int = 1) -> Row:
     """Return {code, fields, tick} for a reply that a session has stored. `body` is the encoded reply, or just the
     length of a long one.
 

@@ -22,7 +22,7 @@ _SPECIAL_AUTHOR_NAMES = {
 }
 
 
-def token_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] | None = None) -> str:
+def author_display_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] | None = None) -> str:
     """Name the author of an operation of the log in this peer's directory.
 
     The result is "token shop", "the operator", "a peer", "the leader itself", "a caller without a token", or "unknown"

@@ -17,7 +17,7 @@ from shardkv.peer.past_format import (
     FlushUndoRecord,
     FrameKind,
     compute_checkpoint,
-    corrupt_files,
+    find_corrupt_file_numbers,
     undo_records_leading_to,
 )
 from shardkv.raftlog.codec import CodecError
@@ -48,7 +48,7 @@ def undo_log_damage(directory: Path) -> str:
     """Return a description of the damage in the past/ of the peer in `directory`, or "". Such damage is not a fault:
     past/ is never synced, so a power cut can cause it."""
     try:
-        count = len(list(corrupt_files(DiskFiles(directory / PAST_DIR_NAME))))
+        count = len(list(find_corrupt_file_numbers(DiskFiles(directory / PAST_DIR_NAME))))
     except OSError as error:
         return f"the recent past cannot be read: {error.strerror}"
     return f"the recent past has {pluralize(count, 'corrupt file')}, so older history may be gone" if count else ""

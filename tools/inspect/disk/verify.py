@@ -55,9 +55,9 @@ from shardkv.tools.inspect.disk.readable_entries import digest, index_range
 from shardkv.tools.inspect.disk.stored_state import SHARD_STATES_WITH_DATA
 from shardkv.tools.inspect.disk.undo_window import undo_log_damage
 from shardkv.tools.inspect.messages.disk_facts import EMPTY_STATE_FINDING_TEXT, ProblemKind
-from shardkv.tools.inspect.messages.json_lines import Move, write_object
+from shardkv.tools.inspect.messages.json_lines import MoveStepEvent, write_object
 from shardkv.tools.inspect.reader_failures import is_resource_error
-from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
+from shardkv.tools.inspect.text.formatting import Row, format_position, format_text_or_hex
 from shardkv.wire.limits import MAX_KEY_BYTES
 from shardkv.wire.protocol import Revoke, encoded_prefixes
 
@@ -238,7 +238,7 @@ def damaged_records(
 
 def record_name(kind: str, table: str, key: bytes) -> str:
     """Return a record's name for messages, such as "log/entries, record 7"."""
-    number = int.from_bytes(key, "big") if table in ("entries", "journal") else format_bytes(key, MAX_KEY_BYTES)
+    number = int.from_bytes(key, "big") if table in ("entries", "journal") else format_text_or_hex(key, MAX_KEY_BYTES)
     return f"{kind}/{table}, record {number}"
 
 
@@ -334,7 +334,7 @@ def _check_journal(log: ReadTxn, report: VerifyReport) -> None:
 
 
 def _revokes_a_shard(entry: Entry) -> bool:
-    return any(isinstance(one, Move) and one.step == "revoke" for one in events_of(entry))
+    return any(isinstance(one, MoveStepEvent) and one.step == "revoke" for one in events_of(entry))
 
 
 def _undo_log_facts(directory: Path, view: PeerView, revokes: bool) -> Row:

@@ -22,12 +22,12 @@ from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import check_same_cluster
 from shardkv.tools.inspect.cluster.reader_client import Unreadable
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
-from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery, peer_history
+from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery, key_history_on_peer
 from shardkv.tools.inspect.history.recent_writes import write_runs_on_disks
 from shardkv.tools.inspect.history.write_runs import RunList, may_belong_to_a_load
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
-from shardkv.tools.inspect.messages.progress import Progress, no_progress, sub_progress
+from shardkv.tools.inspect.messages.progress import ProgressCallback, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 from shardkv.wire.limits import is_shared_client
 
@@ -39,7 +39,7 @@ _NO_OUTCOME, _OUTCOME_FROM_SESSION, _OUTCOME_FROM_REPLAY = range(3)
 """How well the outcome of an operation is known."""
 
 
-def key_history(path: Path, query: KeyQuery, progress: Progress = no_progress) -> KeyHistory:
+def key_history(path: Path, query: KeyQuery, progress: ProgressCallback = no_progress) -> KeyHistory:
     """Read a key's history from the directory of a cluster or a peer, or from an address. Raises `Failure`.
 
     If the key has no history, but a binary key that is displayed as the same text has one, return that history. If both
@@ -52,7 +52,7 @@ def key_history(path: Path, query: KeyQuery, progress: Progress = no_progress) -
         if disks:
             return _cluster_history(path, disks, asked, progress)
         peer = PeerWithSiblings(scope.places[0])
-        history = peer_history(peer, asked, progress=progress)
+        history = key_history_on_peer(peer, asked, progress=progress)
         _add_doubts(history, doubts_of_peer(peer))
         return history
 
@@ -86,7 +86,7 @@ def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
 # --- a cluster -------------------------------------------------------------------------------------------------------
 
 
-def _cluster_history(path: Path, disks: AvailableDisks, query: KeyQuery, progress: Progress) -> KeyHistory:
+def _cluster_history(path: Path, disks: AvailableDisks, query: KeyQuery, progress: ProgressCallback) -> KeyHistory:
     """Ask each group for the key, join the answers, and add what the controllers and the list of writes say."""
     if query.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", EXIT_UNREACHABLE)
@@ -246,7 +246,7 @@ def _query_replicas(
     disks: AvailableDisks,
     query: KeyQuery,
     errors: list[Unreadable],
-    progress: Progress,
+    progress: ProgressCallback,
 ) -> dict[Path, KeyHistory]:
     """Ask the peers of one group for the key's history, and return the answers by place. Errors of unreadable peers are
     appended to `errors`."""
@@ -262,7 +262,7 @@ def _query_replicas(
         )
         try:
             # Only the first replay reports progress: the others mostly borrow from it.
-            answer = peer_history(disks.peer(place), query, name, twin, no_progress if answers else progress)
+            answer = key_history_on_peer(disks.peer(place), query, name, twin, no_progress if answers else progress)
         except Unreadable as error:
             errors.append(error)
             continue

@@ -8,7 +8,7 @@ from pathlib import Path
 from shardkv.tools.inspect.cluster.reader_client import ask, ask_or_empty, is_address
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.history.write_runs import RunList
-from shardkv.tools.inspect.messages.progress import Progress, consume_progress, no_progress
+from shardkv.tools.inspect.messages.progress import ProgressCallback, consume_progress, no_progress
 from shardkv.tools.inspect.text.fixed_phrases import format_token_author
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
@@ -52,12 +52,12 @@ class KeyHistory:
         return [self.head, *self.operations, end]
 
 
-def peer_history(
+def key_history_on_peer(
     peer: PeerWithSiblings,
     query: KeyQuery,
     label: str = "",
     twin: KeyHistory | None = None,
-    progress: Progress = no_progress,
+    progress: ProgressCallback = no_progress,
 ) -> KeyHistory:
     """Ask one `peer` for the history of a key. `label` replaces the peer's name where that would not distinguish it
     from a copy.

@@ -64,7 +64,7 @@ def mass_runs_of_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
     return [run for run in own if "destroyed" in run.to_key] or own
 
 
-def mass_writes_at(groups: HistoriesByGroup, shards: int, at_ms: int, keys: KeyRange) -> list[MassWrite]:
+def mass_writes_in_progress_at(groups: HistoriesByGroup, shards: int, at_ms: int, keys: KeyRange) -> list[MassWrite]:
     """Return the mass writes that are partly done at this time, and may concern these keys."""
 
     def is_under_way(run: WriteRun) -> bool:

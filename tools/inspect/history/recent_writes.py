@@ -23,7 +23,7 @@ from shardkv.tools.inspect.history.write_runs import (
     list_runs,
 )
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.progress import Progress, no_progress
+from shardkv.tools.inspect.messages.progress import ProgressCallback, no_progress
 from shardkv.tools.inspect.text.formatting import no_log_message
 
 
@@ -31,7 +31,7 @@ def list_recent_writes(
     path: Path,
     prefix: bytes,
     shards: int | None,
-    progress: Progress = no_progress,
+    progress: ProgressCallback = no_progress,
     observer: WriteObserver | None = None,
     disks: AvailableDisks | None = None,
 ) -> RunList:
@@ -91,7 +91,7 @@ def write_runs_on_disks(
     *,
     prefix: bytes = b"",
     key: bytes | None = None,
-    progress: Progress = no_progress,
+    progress: ProgressCallback = no_progress,
     observer: WriteObserver | None = None,
 ) -> RunList:
     """Return the recent runs of writes on the disks of one cluster. The other arguments are those of `list_runs`."""

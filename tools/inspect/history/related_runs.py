@@ -16,7 +16,7 @@ from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
 from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, WriteRun
-from shardkv.tools.inspect.history.writers import Writer
+from shardkv.tools.inspect.history.writers import WriteSender
 from shardkv.wire.limits import is_shared_client
 
 MAX_PAUSE_IN_ACCIDENT_MS = 600_000
@@ -34,7 +34,7 @@ def other_runs_of_same_accident(given: Sequence[WriteRun], runs: Sequence[WriteR
 
     A part that has only created keys counts too: a later part may have overwritten them, and their values are not old.
     """
-    by_sender: dict[Writer, list[WriteRun]] = {}
+    by_sender: dict[WriteSender, list[WriteRun]] = {}
     for run in runs:
         by_sender.setdefault(_sender(run), []).append(run)
     parts: set[WriteRun] = set()
@@ -47,9 +47,9 @@ def other_runs_of_same_accident(given: Sequence[WriteRun], runs: Sequence[WriteR
     return [run for run in runs if run in parts]
 
 
-def _sender(run: WriteRun) -> Writer:
+def _sender(run: WriteRun) -> WriteSender:
     # One Redis connection writes without a session to its peer's own group, and through a shared client to the others.
-    return Writer(0, run.token) if is_shared_client(run.client) and run.token is not None else run.writer
+    return WriteSender(0, run.token) if is_shared_client(run.client) and run.token is not None else run.writer
 
 
 def _is_same_work(run: WriteRun, other: WriteRun) -> bool:
@@ -89,7 +89,7 @@ def run_names_for_undo_command(parts: Sequence[WriteRun], runs: Sequence[WriteRu
     names = list(map(RunName.of, parts))
     if len(names) <= MAX_RUN_NAMES_IN_COMMAND:
         return names
-    spans: dict[tuple[str, Writer], RunName] = {}
+    spans: dict[tuple[str, WriteSender], RunName] = {}
     for name in names:
         span = spans.get((name.kind, name.writer), name)
         spans[name.kind, name.writer] = span._replace(last_ms=max(span.last_ms, name.last_ms))

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from shardkv.shell import command
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_runs import WriteRun
-from shardkv.tools.inspect.history.writers import WRITER_PATTERN, Writer
+from shardkv.tools.inspect.history.writers import WRITER_PATTERN, WriteSender
 from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
 UNDO_OUTPUT_FILE = "undo.jsonl"
@@ -31,7 +31,7 @@ class RunName(NamedTuple):
     """
 
     kind: str
-    writer: Writer
+    writer: WriteSender
     first_ms: int
     last_ms: int
 
@@ -46,7 +46,7 @@ class RunName(NamedTuple):
         if not (found := _RUN_NAME_PATTERN.fullmatch(text)):
             raise ValueError(f"{text!r:.80} is not the name of a run, such as put-49cb75d3b2adbea1-1769860800250+12")
         kind, writer, first_ms, duration_ms = found.groups()
-        return cls(kind, Writer.parse(writer), int(first_ms), int(first_ms) + int(duration_ms))
+        return cls(kind, WriteSender.parse(writer), int(first_ms), int(first_ms) + int(duration_ms))
 
     def __str__(self) -> str:
         return f"{self.kind}-{self.writer}-{self.first_ms}+{self.last_ms - self.first_ms}"

@@ -22,8 +22,8 @@ from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, first_kept_index
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
-from shardkv.tools.inspect.history.writers import Writer
-from shardkv.tools.inspect.messages.progress import Progress, consume_progress, no_progress, sub_progress
+from shardkv.tools.inspect.history.writers import WriteSender
+from shardkv.tools.inspect.messages.progress import ProgressCallback, consume_progress, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.limits import is_shared_client
 
@@ -46,8 +46,8 @@ class LoggedWrite(NamedTuple):
     """An operation in the log of group `gid` that created, overwrote or removed keys.
 
     `lowest` and `highest` bound those keys, in hex. `named` also counts the keys that the operation left unchanged.
-    `by` is the display name of the `client`'s access token, and `token` is as in `Writer`. `is_committed` says that the
-    disks prove the commit.
+    `by` is the display name of the `client`'s access token, and `token` is as in `WriteSender`. `is_committed` says
+    that the disks prove the commit.
 
     `kind` is "put", "load" (a batch of puts), "delete" or "transaction". The kind "election" is not a write, but marks
     the beginning of a term. `to_key` is the effect on the queried key: "created", "destroyed" (overwritten or removed)
@@ -74,9 +74,9 @@ class LoggedWrite(NamedTuple):
     changes: Sequence[Any] = ()
 
     @property
-    def writer(self) -> Writer:
+    def writer(self) -> WriteSender:
         """The client, or else the token, that sent this write."""
-        return Writer.of(self.client, self.token)
+        return WriteSender.of(self.client, self.token)
 
 
 @dataclass(slots=True, eq=False)
@@ -116,9 +116,9 @@ class WriteRun:
         return cls(write.kind, write.is_batch, write.client, write.by, *times, *keys, token=write.token)
 
     @property
-    def writer(self) -> Writer:
+    def writer(self) -> WriteSender:
         """The client, or else the token, that sent the run's writes."""
-        return Writer.of(self.client, self.token)
+        return WriteSender.of(self.client, self.token)
 
     @property
     def is_shared(self) -> bool:
@@ -208,7 +208,7 @@ def list_runs(
     key: bytes | None = None,
     names: Mapping[str, str] | None = None,
     around: tuple[int, int] | None = None,
-    progress: Progress = no_progress,
+    progress: ProgressCallback = no_progress,
     observer: WriteObserver | None = None,
 ) -> RunList:
     """Read the recent writes of `groups` to keys that begin with `prefix`, and return them as runs.
@@ -250,7 +250,11 @@ def list_runs(
 
 
 def _read_group(
-    group: GroupHistory, options: Mapping[str, Any], files: Sequence[IO[str]], listing: RunList, progress: Progress
+    group: GroupHistory,
+    options: Mapping[str, Any],
+    files: Sequence[IO[str]],
+    listing: RunList,
+    progress: ProgressCallback,
 ) -> int | None:
     """Spool the recent writes of a group into `files`, and return the time after which they have no gap, or None.
 
@@ -335,7 +339,7 @@ def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[in
     batches = (
         batch
         for group in groups
-        for batch in _read_batches(group, min(times) - MAX_PAUSE_IN_RUN_MS, max(times) + MAX_PAUSE_IN_RUN_MS)
+        for batch in _read_put_batch_times(group, min(times) - MAX_PAUSE_IN_RUN_MS, max(times) + MAX_PAUSE_IN_RUN_MS)
     )
     try:
         return any((batch["client"], batch["time_ms"] // MAX_PAUSE_IN_RUN_MS) in periods for batch in batches)
@@ -343,7 +347,7 @@ def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[in
         return True
 
 
-def _read_batches(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator[Row]:
+def _read_put_batch_times(group: GroupHistory, since_ms: int, until_ms: int) -> Iterator[Row]:
     done = 0
     for place, last in _peers_to_read(group):
         if last > done:
@@ -363,7 +367,7 @@ def _read_spooled_writes(file: IO[str], gid: int, listing: RunList) -> Iterator[
             yield LoggedWrite._make((*row[:at], gid, token, index, index <= listing.committed[gid], changes))
 
 
-def _run_grouping_key(writes: LoggedWrite | WriteRun) -> tuple[Writer, str]:
+def _run_grouping_key(writes: LoggedWrite | WriteRun) -> tuple[WriteSender, str]:
     """Return what the writes of a run have in common, besides their kind."""
     # A running peer of 0.11.0 reports only the name of the token.
     return writes.writer, writes.by if writes.writer.lacks_token else ""
@@ -396,7 +400,7 @@ def _absorb_puts_into_loads(
 ) -> Iterator[LoggedWrite]:
     """Add each single put within `PUT_NEAR_LOAD_MS` of a load of its client to that load, and yield all other
     writes."""
-    loads: dict[tuple[Writer, str], list[tuple[int, int, WriteRun]]] = {}
+    loads: dict[tuple[WriteSender, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":
             loads.setdefault(_run_grouping_key(run), []).append(

@@ -18,7 +18,7 @@ _SPECIAL_TOKEN_NAMES = {
 }
 
 
-class Writer(NamedTuple):
+class WriteSender(NamedTuple):
     """The sender of a write: a `client` with a session, or (if `client` is 0) everyone who writes with one `token` and
     without a session.
 
@@ -31,12 +31,12 @@ class Writer(NamedTuple):
     token: str | None = None
 
     @classmethod
-    def of(cls, client: int, token: str | None) -> Writer:
+    def of(cls, client: int, token: str | None) -> WriteSender:
         """Return the writer of an operation with this client and token."""
         return cls(client, None if client else token)
 
     @classmethod
-    def parse(cls, text: str) -> Writer:
+    def parse(cls, text: str) -> WriteSender:
         """Read a text that matches `WRITER_PATTERN`."""
         tokens = {word: token for token, word in _SPECIAL_TOKEN_NAMES.items()}
         if text in tokens:

@@ -21,7 +21,7 @@ from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED_LINE_PREFIX,
 from shardkv.tools.inspect.checks.replica_group import PeerLog
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, ends_leaderless, known_time_or_none
 from shardkv.tools.inspect.text.formatting import format_time
-from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
+from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS
 
 MIN_OUTAGE_MS = 2000
@@ -66,7 +66,7 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
             continue
         until_ms, latest_ms, end = _first_commit_bounds(group, following) if following else (end_ms, inf, "")
         onset = min(_leader_step_down(term, number), _last_follower_loss(group, number, trusts_crashes=False))
-        for paused_ms, resumed_ms in _pauses(term):
+        for paused_ms, resumed_ms in _journaled_process_pauses(term):
             pause = _OutageStart(
                 paused_ms, f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}"
             )
@@ -135,10 +135,10 @@ def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, floa
     return min([elected_ms, *followed]), max(majority) + FIRST_COMMIT_ALLOWANCE_MS if has_majority else inf, end
 
 
-def _pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
+def _journaled_process_pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
     for line in term.lines:
         if line.name.startswith(PAUSED_LINE_PREFIX) and (
-            numbers := parse_line_numbers(line.name, PAUSED_LINE_PREFIX + "{}")
+            numbers := parse_numbers_in_journal_line(line.name, PAUSED_LINE_PREFIX + "{}")
         ):
             yield line.time_ms - numbers[0], line.time_ms
 
@@ -150,7 +150,7 @@ def _earliest_outage_start(group: GroupJournals, number: int) -> float:
     if term.run and term.lines[-1] is term.run.lines[-1]:
         led_ms = term.run.alive_ms
     led_ms = max(led_ms, term.heartbeat_ms)
-    for paused_ms, resumed_ms in reversed(list(_pauses(term))):
+    for paused_ms, resumed_ms in reversed(list(_journaled_process_pauses(term))):
         if led_ms - resumed_ms < MAX_LEADER_LOSS_DETECTION_MS:  # it had no time to notice that it was alone
             led_ms = min(led_ms, paused_ms)
     # A leader outlives its majority by at most `MAX_LEADER_LOSS_DETECTION_MS`. One that led for less may never have had
@@ -195,7 +195,7 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     ]
     if group.group.size < 2 or len({log.shape.peer for log in followers}) < group.blocking_voters:
         return _OutageStart(inf)
-    absences = {log.label: _follower_absence(group, log, number, trusts_crashes) for log in followers}
+    absences = {log.label: _stopped_following_times(group, log, number, trusts_crashes) for log in followers}
     left_ms = max(since_ms for since_ms, _ in absences.values())
     if not trusts_crashes:
         # A leader that went on for longer has had followers whose disks are not here.
@@ -217,7 +217,9 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     return _OutageStart(max(left_ms, asked_ms, alive_ms), evidence, doubt)
 
 
-def _follower_absence(group: GroupJournals, log: PeerLog, number: int, trusts_crashes: bool) -> tuple[float, float]:
+def _stopped_following_times(
+    group: GroupJournals, log: PeerLog, number: int, trusts_crashes: bool
+) -> tuple[float, float]:
     """Return the time from which the peer of `log` did not follow the leader of term `number`, and the time from which
     it asked for votes. Each is infinity if unknown."""
     journal = group.in_term_order[log.label]

@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 
-from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, LEADERLESS, Cause
+from shardkv.raftlog.journal_lines import LAST_HEARTBEAT_ANSWER, LAST_HEARTBEAT_SENT_LINE, LEADERLESS, Cause
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
-from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
+from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 _LAST_HEARTBEAT_LINE_PREFIX, _LAST_ANSWER_LINE_PREFIX = (
-    form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER)
+    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER)
 )
 _ELECTION_CAUSE_NAMES = frozenset(cause.value for cause in Cause)
 
@@ -88,10 +88,12 @@ class GroupJournals:
                 term.votes.append((me if name == "candidate" else peer, time_ms))
             elif name in _ELECTION_CAUSE_NAMES:
                 term.causes[me] = name
-            elif name.startswith(_LAST_HEARTBEAT_LINE_PREFIX) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
+            elif name.startswith(_LAST_HEARTBEAT_LINE_PREFIX) and (
+                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_SENT_LINE)
+            ):
                 term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
             elif name.startswith(_LAST_ANSWER_LINE_PREFIX) and (
-                numbers := parse_line_numbers(name, LAST_HEARTBEAT_ANSWER)
+                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER)
             ):
                 term.answers[peer] = numbers[1]
 

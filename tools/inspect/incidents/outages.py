@@ -104,7 +104,7 @@ def _is_down_at_the_end(group: GroupJournals, gap: CommitGap, last_runs: Sequenc
 # --- the peers that were down -----------------------------------------------------------------------------------------
 
 
-def _runs_down_in(group: GroupJournals, gap: CommitGap, since_ms: float, until_ms: float) -> list[PeerRun]:
+def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float, until_ms: float) -> list[PeerRun]:
     """Return the runs that had ended by `until_ms`, and whose peers were not back when the outage may have begun."""
     proven_ms = max(since_ms, gap.onset.time_ms)
     if since_ms <= gap.onset.time_ms:  # otherwise this is the part after a shutdown
@@ -198,7 +198,7 @@ def _advice_for_ended_outage(down: Sequence[PeerRun]) -> str:
 
 def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms: int) -> Incident:
     """Describe an outage that the journals show, or make probable, from `since_ms` to `until_ms`."""
-    down = _runs_down_in(group, gap, since_ms, until_ms)
+    down = _ended_runs_in_outage(group, gap, since_ms, until_ms)
     lasted = format_duration(until_ms - since_ms)
     title = f"{_group_was_phrase(group)} {'probably ' * bool(gap.onset.doubt)}down for at least {lasted}"
     earliest_ms = gap.earliest_ms
@@ -240,7 +240,7 @@ def _unproven_outage(
     until_ms = min(stop_ms, gap.until_ms)
     if not gap.end or until_ms - gap.last_seen_ms < MIN_OUTAGE_MS:
         return
-    down = _runs_down_in(group, gap, gap.last_seen_ms, until_ms)
+    down = _ended_runs_in_outage(group, gap, gap.last_seen_ms, until_ms)
     if (began_ms := _crashes_began_ms(group, gap, down)) is None:
         return
     latest_ms = known_time_or_none(gap.latest_ms)
@@ -285,7 +285,7 @@ def _ongoing_outage(
         since_ms = restart_ms
         evidence = f"it has had no leader since the cluster was started at {format_time(int(restart_ms))}"
     # In a crash loop, an earlier run of a peer may have begun the outage.
-    earlier = [] if since_ms == inf else _runs_down_in(group, gap, since_ms, inf)
+    earlier = [] if since_ms == inf else _ended_runs_in_outage(group, gap, since_ms, inf)
     # An orderly restart during the outage is an attempt to end it, and not its cause.
     earlier = [run for run in earlier if not (run.has_stopped and run.alive_ms > since_ms)]
     # The group still worked when a majority stored its last entry.

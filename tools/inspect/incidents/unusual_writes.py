@@ -34,7 +34,7 @@ from shardkv.tools.inspect.history.write_runs import (
     WriteRun,
     list_runs,
 )
-from shardkv.tools.inspect.history.writers import Writer
+from shardkv.tools.inspect.history.writers import WriteSender
 from shardkv.tools.inspect.incidents.correlated_stops import split_at_pauses
 from shardkv.tools.inspect.text.formatting import (
     format_duration,
@@ -48,9 +48,9 @@ MIN_KEYS_FOR_INCIDENT = 100
 """The smallest number of deleted or overwritten values that counts as an incident."""
 ROUTINE_MIN_REPEATS = 4
 """The number of repetitions from which a pattern of writes counts as routine."""
-MIN_STEADY_BURST_MS, MIN_SLOW_BURST_MS = 5000, 30_000
-"""A burst shorter than `MIN_STEADY_BURST_MS` never counts as steady work. One that lasts `MIN_SLOW_BURST_MS`, with
-fewer than `MIN_KEYS_FOR_INCIDENT` keys per second, does."""
+MIN_STEADY_BURST_MS, MIN_SLOW_STEADY_BURST_MS = 5000, 30_000
+"""A burst shorter than `MIN_STEADY_BURST_MS` never counts as steady work. One that lasts `MIN_SLOW_STEADY_BURST_MS`,
+with fewer than `MIN_KEYS_FOR_INCIDENT` keys per second, does."""
 MIN_PAUSE_OF_ROUTINE_WORK_MS = 500
 """A pause between requests of at least this length suggests paced application work: a bulk command does not wait that
 long."""
@@ -63,7 +63,7 @@ DELETE_SAMPLE_KEYS = 200
 """The sample of a burst of steady deletes has this many keys."""
 
 
-def _top_prefix(key_hex: str) -> bytes:
+def _first_key_segment(key_hex: str) -> bytes:
     """Return a key up to its first separator (see `trim_to_separator`), such as b"jobs/", or b"" if it has none."""
     match = re.match(rb"[0-9A-Za-z\x80-\xff]*+.", bytes.fromhex(key_hex), re.DOTALL)
     return match[0] if match else b""
@@ -78,7 +78,7 @@ class _Burst:
         self.whole = whole
         """The enclosing burst if this one is a spike within it, or else None."""
         self.kind, client, self.token = requests[0][1][:3]
-        self.writer = Writer.of(client, self.token)
+        self.writer = WriteSender.of(client, self.token)
         self.first_ms, self.last_ms = requests[0][0], requests[-1][0] + TIME_BUCKET_MS - 1
         self.keys = sum(one.keys for _, one in requests)
         bounds = [bytes.fromhex(key) for _, one in requests for key in (one.lowest, one.highest)]
@@ -119,7 +119,7 @@ class _Burst:
         is_paced = sum(b - a for a, b in pairwise(times) if b - a >= MIN_PAUSE_OF_ROUTINE_WORK_MS) > 0.8 * lasted_ms
         # One pause may be an election.
         is_paced &= sum(b - a >= MIN_PAUSE_OF_ROUTINE_WORK_MS for a, b in pairwise(times)) >= ROUTINE_MIN_REPEATS - 1
-        is_slow = lasted_ms >= MIN_SLOW_BURST_MS and 1000 * self.keys < MIN_KEYS_FOR_INCIDENT * lasted_ms
+        is_slow = lasted_ms >= MIN_SLOW_STEADY_BURST_MS and 1000 * self.keys < MIN_KEYS_FOR_INCIDENT * lasted_ms
         # Fast deletes cannot go on forever unless keys are created too, which the replay will show.
         return is_paced or is_slow or (self.kind == "load" and whole_ms is not None and lasted_ms > 0.75 * whole_ms)
 
@@ -135,8 +135,8 @@ class _Burst:
             self.run = self.run or replace(WriteRun.starting_at(write), kind=run.kind, is_batch=run.is_batch)
             self.run.add(write)
             self.first_keys[write.lowest] += 1
-            prefix = _top_prefix(write.lowest)
-            self.removed[prefix if prefix == _top_prefix(write.highest) else None] += write.removed
+            prefix = _first_key_segment(write.lowest)
+            self.removed[prefix if prefix == _first_key_segment(write.highest) else None] += write.removed
         elif write.created and self.kind == "delete":
             self._count_created_keys(write)
 
@@ -148,9 +148,11 @@ class _Burst:
         is.
         """
         stored = [key for key, _, remains in write.changes[-1] if remains]
-        maybe_new = Counter(_top_prefix(key) for key in stored if key not in self._stored_before)
+        maybe_new = Counter(_first_key_segment(key) for key in stored if key not in self._stored_before)
         self._stored_before.update(stored)
-        for prefix, count in Counter(_top_prefix(key) for key in stored if key.startswith(self.range.hex())).items():
+        for prefix, count in Counter(
+            _first_key_segment(key) for key in stored if key.startswith(self.range.hex())
+        ).items():
             elsewhere = maybe_new.total() - maybe_new[prefix]
             self.created[write.time_ms, prefix] += max(0, min(count, write.created - elsewhere))
 
@@ -160,7 +162,7 @@ class _Burst:
         if self.kind != "delete" or (run := self.run) is None:
             return False
         created: Counter[bytes | None] = Counter()
-        lowest, highest = _top_prefix(run.lowest), _top_prefix(run.highest)
+        lowest, highest = _first_key_segment(run.lowest), _first_key_segment(run.highest)
         for (time_ms, prefix), count in self.created.items():
             if run.first_ms < time_ms < run.last_ms:
                 created[prefix] += count
@@ -177,7 +179,7 @@ class _Burst:
         rests = (
             key[2 * len(self.range) :] for _, request in self.requests for key in (request.lowest, request.highest)
         )
-        return not self.range or len(set(map(_top_prefix, rests))) > 1
+        return not self.range or len(set(map(_first_key_segment, rests))) > 1
 
     def sample(self, written: Mapping[int, int]) -> _Burst | None:
         """Return a late part of this burst to replay first, if the burst is long and may be consuming a queue.
@@ -196,8 +198,8 @@ class _Burst:
                 requests.append((time_ms, one))
                 keys += one.keys
         # The sample says nothing about deletes under other prefixes.
-        sampled = {_top_prefix(one.lowest) for _, one in requests}
-        elsewhere = sum(one.keys for _, one in self.requests if _top_prefix(one.lowest) not in sampled)
+        sampled = {_first_key_segment(one.lowest) for _, one in requests}
+        elsewhere = sum(one.keys for _, one in self.requests if _first_key_segment(one.lowest) not in sampled)
         return _Burst(requests[::-1]) if elsewhere < MIN_KEYS_FOR_INCIDENT else None
 
     def destructive_run(self) -> WriteRun | None:
@@ -212,12 +214,12 @@ class _Burst:
 
 
 def _suspect_bursts(activity: WriteActivity) -> list[_Burst]:
-    series: dict[tuple[str, Writer], list[tuple[int, BulkRequests]]] = defaultdict(list)
+    series: dict[tuple[str, WriteSender], list[tuple[int, BulkRequests]]] = defaultdict(list)
     times = [tick.time_ms for ticks in activity.ticks.values() for tick in ticks]
     for ticks in activity.ticks.values():
         for tick in ticks:
             for one in tick.bulk:
-                series[one.kind, Writer.of(one.client, one.token)].append((tick.time_ms, one))
+                series[one.kind, WriteSender.of(one.client, one.token)].append((tick.time_ms, one))
     # A large load may have pushed everything else off the disks.
     whole_ms = max(times) - min(times) if times and not activity.compacted else None
     bursts: list[_Burst] = []

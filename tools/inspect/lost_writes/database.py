@@ -193,7 +193,10 @@ class SegmentDatabase:
     def _store_possible_writes(self, log: int, row: Row) -> None:
         """Store the possible writes of the entry `row`. If an operation is repeated, only its first occurrence is
         kept."""
-        hints = ((log, row["index"], row["time_ms"], shard, _bytes(key), *rest) for shard, key, *rest in row["hints"])
+        hints = (
+            (log, row["index"], row["time_ms"], shard, _bytes_from_hex(key), *rest)
+            for shard, key, *rest in row["hints"]
+        )
         self._db.executemany("INSERT OR IGNORE INTO hints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", hints)
 
     def _store_row(self, segment: HistorySegment, row: Row, committed: int) -> None:
@@ -203,7 +206,7 @@ class SegmentDatabase:
             segment.committed = segment.steps if point[0] <= committed else segment.committed
         written = row.get("time_ms"), row.get("by")
         cells = (
-            (segment.number, bytes.fromhex(key), segment.steps, version, expires_ms, *written, _bytes(value))
+            (segment.number, bytes.fromhex(key), segment.steps, version, expires_ms, *written, _bytes_from_hex(value))
             for key, version, value, expires_ms in row.get("rows", ())
         )
         self._db.executemany("INSERT INTO cells VALUES (?, ?, ?, ?, ?, ?, ?, ?)", cells)
@@ -327,5 +330,5 @@ class SegmentDatabase:
         return ((key, by_number[number], since) for key, number, since in found)
 
 
-def _bytes(value: str | None) -> bytes | None:
+def _bytes_from_hex(value: str | None) -> bytes | None:
     return None if value is None else bytes.fromhex(value)

@@ -81,10 +81,12 @@ def _has_unbroken_ownership(copies: list[tuple[OutlinedDisk, ShardAtLogEnd]], st
     departures = {(gid, step.num) for gid, step in steps if step.kind in ("freeze", "delete")}
     arrivals = {(gid, step.num) for gid, step in steps if step.kind == "install"}
     arrivals |= {(disk.gid, copy.brought_by) for disk, copy in whole_copies}  # their installs may be compacted
-    return _moves_lead_to((owner, present.brought_by), arrivals, departures)
+    return _is_unbroken_move_chain((owner, present.brought_by), arrivals, departures)
 
 
-def _moves_lead_to(last: tuple[int, int], arrivals: set[tuple[int, int]], departures: set[tuple[int, int]]) -> bool:
+def _is_unbroken_move_chain(
+    last: tuple[int, int], arrivals: set[tuple[int, int]], departures: set[tuple[int, int]]
+) -> bool:
     """Return whether a shard's `arrivals` and `departures` form one unbroken chain of moves that ends with the arrival
     `last`. Each is a (gid, change number) pair."""
     chain = sorted(arrivals, key=lambda arrival: arrival[1])

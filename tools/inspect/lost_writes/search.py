@@ -26,7 +26,7 @@ from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_PEER_SUFFIX
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
-from shardkv.tools.common.recovery_text import may_include_shard, source_of
+from shardkv.tools.common.recovery_text import may_include_shard, parse_shard_origin
 from shardkv.tools.inspect.checks.doubts import mismatch_doubts
 from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.checks.member_check import classify_disks
@@ -573,7 +573,7 @@ class _LostWriteSearch:
             return None
         for _, num, text in self.records.repairs:
             # Skip repairs from before the segment's end, and those that did not recover this shard from a lost group.
-            if num <= segment.end.num or (source := source_of(text, segment.shard)) is None:
+            if num <= segment.end.num or (source := parse_shard_origin(text, segment.shard)) is None:
                 continue
             if source.last is None or source.gid != segment.gid:  # the copy was not made from this group's log
                 # An empty shard has none of this log's entries. Of a backup or another group's copy, that is unknown.

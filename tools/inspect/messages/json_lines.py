@@ -114,7 +114,7 @@ class MembersChanged(EntryEvent):
 
 
 @dataclass(frozen=True)
-class Move(EntryEvent):
+class MoveStepEvent(EntryEvent):
     """One step of a shard move in a group, as part of configuration change `num`. `step` is a name such as "freeze"
     (for group `gid`), "chunk", "install" (with `rows`), "delete", "keep" or "revoke"."""
 
@@ -133,7 +133,7 @@ class NewEpoch(EntryEvent):
 
 
 @dataclass(frozen=True)
-class Repaired(EntryEvent):
+class RepairsRecorded(EntryEvent):
     """The controllers' list of rebuilds, recoveries and restores: [kind, number, text] for each."""
 
     made: list[list[Any]]
@@ -165,9 +165,9 @@ class ConfigRecord(EntryEvent):
 _EVENT_TYPES_BY_NAME = {
     "noop": Elected,
     "members": MembersChanged,
-    "move": Move,
+    "move": MoveStepEvent,
     "epoch": NewEpoch,
-    "repair": Repaired,
+    "repair": RepairsRecorded,
     "config": ConfigRecord,
 }
 _EVENT_NAMES_BY_TYPE = {kind: name for name, kind in _EVENT_TYPES_BY_NAME.items()}

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from shardkv.tools.inspect.text.formatting import Row
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """A callback that receives (units done, total units)."""
 
 PROGRESS_INTERVAL_ENTRIES = 256
@@ -17,19 +17,19 @@ def no_progress(done: int, total: int) -> None:
     """Show no progress."""
 
 
-def sub_progress(progress: Progress, number: int, parts: int) -> Progress:
+def sub_progress(progress: ProgressCallback, number: int, parts: int) -> ProgressCallback:
     """Return a callback for part `number` (from 0) of `parts` equal parts of the work, which reports the overall
     progress to `progress`."""
     return lambda done, total: progress(1000 * number + 1000 * done // max(total, 1), 1000 * parts)
 
 
-def progress_reports(done: int, total: int) -> list[Row]:
+def progress_rows_if_due(done: int, total: int) -> list[Row]:
     """Return the progress rows that a reader adds to its answer after `done` of `total` entries: one every
     `PROGRESS_INTERVAL_ENTRIES` entries, and otherwise none."""
     return [] if done % PROGRESS_INTERVAL_ENTRIES else [{"progress": [min(done, total), total]}]
 
 
-def consume_progress(answer: Iterable[Row], progress: Progress) -> Iterator[Row]:
+def consume_progress(answer: Iterable[Row], progress: ProgressCallback) -> Iterator[Row]:
     """Pass a reader's reports to `progress`, and yield the rest of its answer."""
     for row in answer:
         if "progress" in row:

@@ -28,7 +28,7 @@ from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each, is_address
-from shardkv.tools.inspect.history.mass_writes import mass_writes_at
+from shardkv.tools.inspect.history.mass_writes import mass_writes_in_progress_at
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.messages.row_spool import iter_payload_offsets, write_rows
 from shardkv.tools.inspect.messages.time_query import (
@@ -278,7 +278,7 @@ class _ClusterQuery:
         # The owner 0 stands for no group.
         groups = {gid: histories.get(gid) for gid in (*histories, *self._controllers.owners) if gid}
         knows_all_groups = bool(self._controllers.owners)
-        for write in mass_writes_at(groups, self._query.shards, at_ms, self._query.keys):
+        for write in mass_writes_in_progress_at(groups, self._query.shards, at_ms, self._query.keys):
             text = replace(write, whole=write.whole and knows_all_groups).text
             yield f"this time is in the middle of {text}. Only to undo that, use {write.before}"
 

@@ -12,7 +12,7 @@ from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.messages.commit_proof import LogShape
-from shardkv.tools.inspect.messages.json_lines import Move, from_json
+from shardkv.tools.inspect.messages.json_lines import MoveStepEvent, from_json
 from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupStateAtTime, KeyRange, ShardAtTime, format_iso_time
 from shardkv.tools.inspect.text.formatting import pluralize
 
@@ -109,12 +109,14 @@ class GroupStateReader:
         return from_json(GroupStateAtTime, row)
 
     @cached_property
-    def shard_handovers(self) -> list[Move]:
+    def shard_handovers(self) -> list[MoveStepEvent]:
         """The freezes and installs in the window of the disk that has answered. Raises `Unreadable`."""
         if self.found is None:
             return []
         last = max(self.found.index, self._commitment.committed_through(self._log_shape))
-        return [from_json(Move, row) for row in ask("handovers", self._place, shards=self._query.shards, last=last)]
+        return [
+            from_json(MoveStepEvent, row) for row in ask("handovers", self._place, shards=self._query.shards, last=last)
+        ]
 
     def shard_after_steps(self, step: str, shard: int, nums: range) -> Iterator[ShardAtTime]:
         """Yield the state of `shard` just after each `step` ("freeze" or "install") whose change number is in `nums`.

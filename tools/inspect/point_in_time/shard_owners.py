@@ -62,7 +62,7 @@ def authoritative_copy(
     if target.shards.get(shard, copy).num > copy.num and owner != copy.gid:
         return MissingShard(owner)
     # A frozen copy still has its rows, and a deleted one has none.
-    return copy if copy.state == State.FROZEN else _copy_in_transit(copy, groups[copy.gid], target)
+    return copy if copy.state == State.FROZEN else _find_shard_copy_in_transit(copy, groups[copy.gid], target)
 
 
 def _was_read(gid: int, groups: Mapping[int, GroupStateReader]) -> bool:
@@ -88,7 +88,7 @@ def _copy_unless_outdated(
     return copy
 
 
-def _copy_in_transit(
+def _find_shard_copy_in_transit(
     deleted: ShardAtTime, source: GroupStateReader, target: GroupStateReader
 ) -> ShardAtTime | MissingShard:
     """Find a shard that the source has deleted and the target has not installed: its clock is ahead, or its disk lags.

@@ -15,7 +15,7 @@ from shardkv.raftlog.types import Entry
 from shardkv.store.engine import DamagedFile
 from shardkv.tools.inspect.disk.entry_json import ENTRY_KIND_NAMES, DisplayStyle
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown
-from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.inspect.queries.dump_log import BlockFormatter, EntryFilter
 from shardkv.tools.inspect.text.formatting import Row, pluralize
 
@@ -28,7 +28,7 @@ def dump_cut_entries(file: Path, form: str, **options: Any) -> Iterator[Row]:
     saved = read_cut_entries(file)
     wanted = EntryFilter(**{one.name: options.pop(one.name) for one in fields(EntryFilter) if one.name in options})
     # As in a peer's log, authors are shown only if one is asked for. The names of tokens are beside this file.
-    author = None if wanted.by is None else partial(token_name, directory=file.parent)
+    author = None if wanted.by is None else partial(author_display_name, directory=file.parent)
     style = DisplayStyle(**options, controller=saved.gid == 0, author=author, brief=form == "table")
     # A key's shard depends on the number of shards. The keys of the controllers (group 0) are in no shard.
     if wanted.shard is not None and style.shards is None and not style.controller:

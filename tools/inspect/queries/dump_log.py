@@ -38,7 +38,7 @@ from shardkv.tools.inspect.disk.entry_text import EntryFormatter, format_member_
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.readable_entries import Gap, members_before
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
-from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.inspect.queries.operation_sizes import operation_sizes
 from shardkv.tools.inspect.text.formatting import DAY_MS, Row, is_text, parse_displayed_key, quote_bytes
 from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, cluster_log_line
@@ -53,10 +53,10 @@ class EntryFilter:
     that one of its operations does. `limit` keeps only that many entries from the start, and `tail` that many from the
     end.
 
-    `key` and `prefix` are in hex. `by` is an author as `token_name` formats it (such as "token shop"), the part of that
-    after the first word, or a token id. `session` is [client] or [client, sequence number]; a client also matches if
-    its number begins with the hex digits `client`. Times are in ms since 1970. The time fields named in `of_day` count
-    instead from the start of the day on which the log ends; only callers older than 0.8.0 send `of_day`.
+    `key` and `prefix` are in hex. `by` is an author as `author_display_name` formats it (such as "token shop"), the
+    part of that after the first word, or a token id. `session` is [client] or [client, sequence number]; a client also
+    matches if its number begins with the hex digits `client`. Times are in ms since 1970. The time fields named in
+    `of_day` count instead from the start of the day on which the log ends; only callers older than 0.8.0 send `of_day`.
     """
 
     first: int = 0
@@ -191,7 +191,7 @@ def style_of(
     with its author; `names` supplies the names of earlier tokens.
     """
     controller = peer.stamp.gid == 0
-    style["author"] = cache(partial(token_name, directory=peer.directory, earlier=names)) if authors else None
+    style["author"] = cache(partial(author_display_name, directory=peer.directory, earlier=names)) if authors else None
     style.setdefault("members", partial(format_member_change, partial(members_before, peer.log), peer.stamp.gid))
     return DisplayStyle(**style, shards=None if controller else shard_count(peer, shards), controller=controller)
 
@@ -377,7 +377,7 @@ def _with_outcomes(
             yield step.entry, outcomes_with_values(step, style) if form == "page" else outcomes_of(step)
 
 
-def _key_name(key: bytes) -> str:
+def _format_key(key: bytes) -> str:
     """Format `key` for display. It is quoted only if it could not be typed otherwise, or would look like a binary
     key."""
     return key.decode() if key and is_text(key) and parse_displayed_key(key) == key else quote_bytes(key, len(key))
@@ -484,7 +484,7 @@ class BlockFormatter:
         # The log browser gets no fields of commands, but needs the keys to which the outcome's values belong.
         if self._form == "page" and "operations" in row:
             for operation_row, operation in zip(row["operations"], decode_entry_operations(entry), strict=True):
-                operation_row["keys"] = [_key_name(key) for key in keys_in(operation.command)]
+                operation_row["keys"] = [_format_key(key) for key in keys_in(operation.command)]
         if self._wanted.filters_operations and "operations" in row:
             wanted = self._wanted
             fitting = []

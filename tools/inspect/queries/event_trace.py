@@ -24,7 +24,13 @@ from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 
-from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, request_key, unpack_config, unpack_outcome
+from shardkv.ctrler.config_store import (
+    CURRENT_CONFIG_KEY,
+    NEXT_CHANGE_KEY,
+    request_outcome_key,
+    unpack_config,
+    unpack_outcome,
+)
 from shardkv.ctrler.repairs import REPAIRS_KEY
 from shardkv.machine import versioned
 from shardkv.machine.shards import shard_key_prefix
@@ -46,7 +52,7 @@ from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.disk.readable_entries import Gap, digest
 from shardkv.tools.inspect.disk.stored_state import controller_record, open_state_view
-from shardkv.tools.inspect.messages.json_lines import MembersChanged, Move
+from shardkv.tools.inspect.messages.json_lines import MembersChanged, MoveStepEvent
 from shardkv.tools.inspect.queries import peer_info
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -190,7 +196,7 @@ def _entry_rows(
         for event in events_of(entry, controller=decodes_records):
             # A copy takes many steps, and only its beginning is of interest: the first rows in the new group, or the
             # first note in the old one. A probe is a chunk without rows, or a later page of a live copy.
-            if isinstance(event, Move) and event.step in COPY_ONLY_MOVE_STEPS:
+            if isinstance(event, MoveStepEvent) and event.step in COPY_ONLY_MOVE_STEPS:
                 if event.step == PROBE_MOVE_STEP or (event.shard, event.num) in begun_copies:
                     continue
                 begun_copies.add((event.shard, event.num))
@@ -234,5 +240,5 @@ def _stored_config_rows(peer: OpenPeer) -> Iterator[Row]:
         ):
             if past := record(key.decode()):
                 # Why a change was cancelled is stored with the outcome of its request, if it had one.
-                outcome = value(request_key(bytes.fromhex(past["request"])))
+                outcome = value(request_outcome_key(bytes.fromhex(past["request"])))
                 yield past | {"type": "stored", "why": "" if outcome is None else unpack_outcome(outcome).cancelled}

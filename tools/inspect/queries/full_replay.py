@@ -48,9 +48,9 @@ from shardkv.tools.inspect.disk.stored_state import (
     Replayer,
     log_continues_state,
     open_overlay_replayer,
-    reply_row,
     require_shard_count,
     session_of,
+    session_reply_row,
 )
 from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_window
 from shardkv.tools.inspect.reader_failures import is_resource_error
@@ -476,5 +476,5 @@ def outcome_from_session(later: PeerView, operation: Operation, command: Command
     reply = None if session is None else dict(session.replies).get(operation.seq)
     if reply is None:
         return None
-    outcome = {"effect": None, **reply_row(reply), "told_by": "session"}
+    outcome = {"effect": None, **session_reply_row(reply), "told_by": "session"}
     return outcome | {"text": f"{format_outcome(command, outcome)}, as its session remembers"}

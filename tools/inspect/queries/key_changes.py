@@ -9,7 +9,7 @@ from contextlib import suppress
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.machine.versioned import StoredRow
 from shardkv.raftlog.codec import CodecError, loads_stored
-from shardkv.tools.inspect.disk.entry_json import DisplayStyle, redacted, to_json_value
+from shardkv.tools.inspect.disk.entry_json import DisplayStyle, salted_hash_and_length, to_json_value
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply
 from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
@@ -61,7 +61,7 @@ def _display_value(record: ShardRecord, key: bytes, row: StoredRow | None, time_
 
 def _format_value(key: bytes, value: bytes, style: DisplayStyle) -> str:
     if style.salt is not None:
-        return redacted(value, style.salt)
+        return salted_hash_and_length(value, style.salt)
     if style.controller:
         value = mask_token_verifiers(value)
         with suppress(CodecError):

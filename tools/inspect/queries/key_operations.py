@@ -35,9 +35,9 @@ from shardkv.tools.inspect.disk.stored_state import (
     key_text,
     open_state_view,
 )
-from shardkv.tools.inspect.disk.token_names import mask_token_verifiers, token_name
+from shardkv.tools.inspect.disk.token_names import author_display_name, mask_token_verifiers
 from shardkv.tools.inspect.disk.undo_window import undo_log_damage
-from shardkv.tools.inspect.messages.progress import progress_reports
+from shardkv.tools.inspect.messages.progress import progress_rows_if_due
 from shardkv.tools.inspect.queries.full_replay import (
     FullReplay,
     PeerExtent,
@@ -83,7 +83,9 @@ def history(
     that was left out, or None. Entries from the index `known_from` on may be left out, because another replica has
     replayed them. With `progress`, progress reports are yielded too. Raises `StoreError` or `NothingToRead`.
     """
-    attempt = partial(_history, directory, bytes.fromhex(key), export, shards, in_hex, known_from, progress)
+    attempt = partial(
+        _try_key_history_once, directory, bytes.fromhex(key), export, shards, in_hex, known_from, progress
+    )
     skips = one_shard = True
     while True:
         try:
@@ -99,7 +101,7 @@ def history(
     yield from rows
 
 
-def _history(
+def _try_key_history_once(
     directory: Path,
     name: bytes,
     export: str | None,
@@ -147,7 +149,7 @@ def _history(
                 continue
             index = step.entry.index
             if progress:
-                yield from progress_reports(done, done + here.last - index)
+                yield from progress_rows_if_due(done, done + here.last - index)
             # The state before this entry is gone, so only a session may still remember an outcome.
             if step.replay is None:
                 rows += tracker.operations_from_sessions(step)
@@ -397,6 +399,6 @@ class _KeyTracker:
             "committed": index <= self.here.committed,
             "applied": index <= self.here.stored.index,
             **said,
-            "by": token_name(one.operation.token, self.directory),
+            "by": author_display_name(one.operation.token, self.directory),
             "outcome": outcome,
         }

@@ -16,7 +16,7 @@ from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.readable_entries import Gap, digest
 from shardkv.tools.inspect.disk.undo_window import open_window
-from shardkv.tools.inspect.messages.json_lines import Move
+from shardkv.tools.inspect.messages.json_lines import MoveStepEvent
 from shardkv.tools.inspect.queries.full_replay import extent_in_view
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -49,7 +49,7 @@ def summarize_moves(directory: Path, shards: int | None) -> Row:
             if entry.kind is EntryKind.COMMAND:
                 for event in events_of(entry):
                     # Steps that only copy rows do not hand a shard over.
-                    if isinstance(event, Move) and event.step not in COPY_ONLY_MOVE_STEPS:
+                    if isinstance(event, MoveStepEvent) and event.step not in COPY_ONLY_MOVE_STEPS:
                         steps.add((event.step, event.shard, event.num))
                 first_command = first_command or entry.index
                 time_ms = entry.time_ms

@@ -21,7 +21,7 @@ from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.readable_entries import digest
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import Replayer, open_overlay_replayer
-from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.inspect.queries.full_replay import FullReplay, ReplayStep, operations_of
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import (
@@ -94,13 +94,13 @@ def _history_segments(directory: Path, shards: int | None, only: set[int] | None
             elif step.player is None:
                 yield from segments.end_all("gap")
                 hints = list(_possible_writes(step.entry, step.later.machine.shard_count(step.later.state), directory))
-                yield _entry_row(step.entry) | {
+                yield _entry_digest_row(step.entry) | {
                     "time_ms": step.entry.time_ms,
                     "hints": hints,
                     "left": _possibly_deleted_shards(step.entry),
                 }
             else:
-                yield _entry_row(step.entry)
+                yield _entry_digest_row(step.entry)
                 yield from segments.replay_entry(step.player, step.entry)
         yield from segments.end_all("held")
         yield {"damage": past.limits if past.damaged else []}
@@ -123,7 +123,7 @@ def shard_change_counts(directory: Path, shards: int) -> Row:
         }
 
 
-def _entry_row(entry: Entry) -> Row:
+def _entry_digest_row(entry: Entry) -> Row:
     return {"index": entry.id.index, "digest": digest(entry).hex()}
 
 
@@ -141,7 +141,14 @@ def _possible_writes(entry: Entry, shards: int, directory: Path) -> Iterator[lis
             name = f"{operation.client}#{operation.seq}" if operation.client else None
             for key, value in _possibly_written_values(command).items():
                 crc = None if value is None else crc32(value)
-                yield [shard_for(command, shards), key.hex(), None, name, crc, token_name(operation.token, directory)]
+                yield [
+                    shard_for(command, shards),
+                    key.hex(),
+                    None,
+                    name,
+                    crc,
+                    author_display_name(operation.token, directory),
+                ]
 
 
 def _possibly_deleted_shards(entry: Entry) -> list[list[object]]:
@@ -226,7 +233,7 @@ class _OpenSegments:
                     # The count of changes and the hash of the rows identify a point. If both stay, no row has changed.
                     if (record.changes, record.hash) != (old.changes, old.hash):
                         rows = _written_rows(applied, record.time_ms)
-                        by = token_name(operation.token, self._directory)
+                        by = author_display_name(operation.token, self._directory)
                         point = _checkpoint_row(player, record)
                         yield {"shard": shard, "point": point, "rows": rows, "time_ms": entry.time_ms, "by": by}
                     # A delete may have found no key only because its put was lost. `inspect lost` then cannot say that

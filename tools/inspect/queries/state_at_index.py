@@ -60,7 +60,7 @@ from shardkv.tools.inspect.queries.full_replay import (
 )
 from shardkv.tools.inspect.queries.peer_info import configuration_fields_of_state
 from shardkv.tools.inspect.text.fixed_phrases import STORED_STATE_PHRASE
-from shardkv.tools.inspect.text.formatting import Row, format_bytes, format_position
+from shardkv.tools.inspect.text.formatting import Row, format_position, format_text_or_hex
 
 MAX_DIFFERENCES_SHOWN = 10
 """The maximum number of differences between the replayed and the stored state that are shown."""
@@ -402,4 +402,4 @@ def _row_text(scope: bytes, key: bytes, payload: bytes | None) -> str:
     if payload is None:
         return "nothing"
     row = versioned.decode_row(scope, key, payload)
-    return f"version {row.version}, {format_bytes(mask_token_verifiers(row.value))}"
+    return f"version {row.version}, {format_text_or_hex(mask_token_verifiers(row.value))}"

@@ -25,14 +25,14 @@ from shardkv.raftlog.storage import read_entries, read_group_and_wall_time, read
 from shardkv.raftlog.types import RESTORED_GROUP_BASE, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
-from shardkv.tools.backup.floor import min_config_number_for_changes
+from shardkv.tools.backup.floor import min_config_num_for_change_counter
 from shardkv.tools.inspect.disk.entry_events import PAST_CONFIG_KEY_PREFIX, events_of
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_log, open_peer
 from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import Replayer, controller_record, open_overlay_replayer
 from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_window
-from shardkv.tools.inspect.messages.json_lines import Move
+from shardkv.tools.inspect.messages.json_lines import MoveStepEvent
 from shardkv.tools.inspect.messages.row_spool import write_rows
 from shardkv.tools.inspect.messages.time_query import (
     ControllerStateAtTime,
@@ -64,11 +64,11 @@ def disk_end(directory: Path) -> Row:
             for entry in read_entries(log, max(stored, shape.first.index) + 1):
                 written_ms = max(written_ms, entry.time_ms)
                 for move in events_of(entry):
-                    if isinstance(move, Move):
+                    if isinstance(move, MoveStepEvent):
                         nums[move.shard] = max(move.num, nums.get(move.shard, 0))
             clock = read_group_and_wall_time(log, read_start_count(log))
         alive_ms = max(written_ms, clock.time_ms if clock else 0)
-        highest = max([min_config_number_for_changes(changes), *nums.values()])
+        highest = max([min_config_num_for_change_counter(changes), *nums.values()])
         end = DiskEnd(peer.stamp.cluster.hex(), gid, shape, written_ms, alive_ms, shard_count(peer), highest)
         return asdict(end) | {"nums": list(nums.items())}
 
@@ -118,11 +118,11 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
 
 def shard_handovers(directory: Path, shards: int, last: int) -> Iterator[Row]:
     """Yield each freeze and install of a shard in the peer's undo window, up to index `last`, as the fields of a
-    `Move`. Some may have had no effect."""
+    `MoveStepEvent`. Some may have had no effect."""
     with open_peer(directory) as peer, open_window(peer, shards) as window:
         for entry in window.entries(window.first.index + 1, last):
             for move in events_of(entry):
-                if isinstance(move, Move) and move.step in ("freeze", "install"):
+                if isinstance(move, MoveStepEvent) and move.step in ("freeze", "install"):
                     yield asdict(move)
 
 

@@ -22,9 +22,9 @@ from shardkv.tools.inspect.disk.operation_effects import apply
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.spilling_window import open_spilling_window
 from shardkv.tools.inspect.disk.stored_state import Replayer, require_shard_count
-from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.inspect.disk.undo_window import UndoWindow
-from shardkv.tools.inspect.messages.progress import progress_reports
+from shardkv.tools.inspect.messages.progress import progress_rows_if_due
 from shardkv.tools.inspect.queries.full_replay import extent_in_view, operations_of
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, encoded_prefixes
@@ -66,7 +66,7 @@ def write_counts(
     """
     wanted = bytes.fromhex(prefix)
     watched = None if key is None else bytes.fromhex(key)
-    author = cache(partial(token_name, directory=directory, earlier=names))
+    author = cache(partial(author_display_name, directory=directory, earlier=names))
     with open_peer(directory) as peer, open_spilling_window(peer, shards) as window, ExitStack() as stack:
         start = max(after, _replay_start_index(window, after, around))
         times = (entry.time_ms for entry in window.entries(start + 1, last) if entry.time_ms)
@@ -84,7 +84,7 @@ def write_counts(
                 break
             end = entry.index
             if progress:
-                yield from progress_reports(end - start, last - start)
+                yield from progress_rows_if_due(end - start, last - start)
             # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key, and a
             # quick scan begins only at a delete or a transaction.
             if not term and (wanted not in entry.data or (around and not _may_be_mass_write(entry))):
@@ -102,7 +102,9 @@ def write_counts(
             # state.
             if wanted in entry.data:
                 replay = replay or stack.enter_context(_replay_from(window, entry.index, last))
-                rows += _count_entry(replay.state_before(entry.index), entry, wanted, watched, author, values_of)
+                rows += _count_keys_changed_by_entry(
+                    replay.state_before(entry.index), entry, wanted, watched, author, values_of
+                )
             if len(rows) >= (ROWS_PER_PAGE if values_of is None else 1):  # values may be large
                 yield {"rows": rows}
                 rows = []
@@ -132,7 +134,7 @@ def _replay_from(window: UndoWindow, first: int, last: int) -> Iterator[Deferred
         yield replay
 
 
-def _count_entry(
+def _count_keys_changed_by_entry(
     player: Replayer,
     entry: Entry,
     prefix: bytes,
@@ -185,7 +187,7 @@ def _apply_and_count(
     command = decoded_operation(operation).command
     # Only clients' commands on wanted keys count. The others are applied too, because later outcomes depend on them.
     if not isinstance(command, KeyCommand) or not (
-        keys := [key for key in _writable_keys(command) if key.startswith(prefix)]
+        keys := [key for key in _keys_command_may_write(command) if key.startswith(prefix)]
     ):
         player.apply_operation(operation)
         return None
@@ -224,7 +226,7 @@ def _apply_and_count(
     return row
 
 
-def _writable_keys(command: KeyCommand) -> Iterable[bytes]:
+def _keys_command_may_write(command: KeyCommand) -> Iterable[bytes]:
     """Return the distinct keys that `command` may write. For a transaction without nesting or an else branch, keys that
     appear only in its checks are left out."""
     if isinstance(command, Transact) and not command.otherwise and Transact not in map(type, command.steps):

@@ -24,7 +24,7 @@ from shardkv.places import peer_name
 from shardkv.tools.common.failure import EXIT_NEGATIVE, fail
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MembersChanged, Move
+from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MembersChanged, MoveStepEvent
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.timeline.journal_events import journal_events
 from shardkv.tools.inspect.timeline.merge_events import LEADERSHIP_ENDING_EVENTS
@@ -101,10 +101,10 @@ def _add_election_edges(group: Sequence[PeerTrace], hosts: dict[str, list[HostEv
                 if leader is not None:
                     node.after.append(leader)
             elif node.kind == "leader":
-                node.after += _needed_votes(node, trace, group, hosts)
+                node.after += _deciding_vote_events(node, trace, group, hosts)
 
 
-def _needed_votes(
+def _deciding_vote_events(
     leader: HostEvent, trace: PeerTrace, group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]
 ) -> list[HostEvent]:
     """Return the vote events without which `leader` would have had no majority, or [] if no vote was certainly needed.
@@ -112,7 +112,7 @@ def _needed_votes(
     A voter may also have voted for it if the voter's journal is missing, does not reach back to the term, or belongs to
     another disk. If such a vote would leave one to spare, no vote counts as needed.
     """
-    voters = _voters_before(leader.term, trace, group)
+    voters = _voters_at_election(leader.term, trace, group)
     votes: list[HostEvent] = []
     unknown = 0
     by_peer = {other.head.peer: other for other in group}
@@ -133,7 +133,7 @@ def _needed_votes(
     return votes if len(votes) + unknown == needed else []
 
 
-def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> list[list[int]]:
+def _voters_at_election(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> list[list[int]]:
     """Return the voters, as [peer, incarnation], that the peer of `trace` knew when it stood for election in `term`."""
     changes: list[MembersChanged] = []
     for other in group:
@@ -148,7 +148,7 @@ def _voters_before(term: int, trace: PeerTrace, group: Sequence[PeerTrace]) -> l
     return changes[-1].voters if changes else trace.head.voters or trace.head.membership
 
 
-def _append_to_term(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
+def _insert_at_end_of_leadership(hosts: dict[str, list[HostEvent]], host: str, term: int, node: HostEvent) -> bool:
     """Insert `node` into the events of `host`, at the end of its leadership in `term`. Return False if the host's
     journal does not record that leadership."""
     nodes = hosts.get(host, [])
@@ -177,7 +177,7 @@ def _add_entry_events(group: GroupHistory, hosts: dict[str, list[HostEvent]]) ->
         host = peer_name(gid, leaders[term])
         first, last = min(h[2] for h in held), max(h[3] for h in held)
         appended = HostEvent(host, f"has appended the entries {first}..{last} of term {term}", "append", term)
-        if _append_to_term(hosts, host, term, appended):
+        if _insert_at_end_of_leadership(hosts, host, term, appended):
             for _, node, _, _ in held:
                 if node.host != host:
                     node.after.append(appended)
@@ -185,19 +185,20 @@ def _add_entry_events(group: GroupHistory, hosts: dict[str, list[HostEvent]]) ->
 
 def _add_shard_moves(groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]) -> None:
     """Add the steps of configuration changes at the leaders that appended them, and the edges between the steps."""
-    by_step = _insert_steps(groups, hosts)
+    by_step = _add_config_change_step_events(groups, hosts)
     for (step, shard, num), node in by_step.items():
         for earlier in _PRECEDING_MOVE_STEPS[step]:
             # "next" (posted) and "current" (in force) are the controllers' steps, which are listed under shard 0.
             before = by_step.get((earlier, 0 if earlier in ("next", "current") else shard, num))
-            if before is not None:  # `_insert_steps` may have left it out, and a shard without an owner is not frozen
+            # `_add_config_change_step_events` may have left it out, and a shard without an owner is not frozen.
+            if before is not None:
                 node.after.append(before)
         # A configuration comes into force only after each of its shards is installed or kept.
         if step in ("install", "keep") and ("current", 0, num) in by_step:
             by_step["current", 0, num].after.append(node)
 
 
-def _insert_steps(
+def _add_config_change_step_events(
     groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]
 ) -> dict[tuple[str, int, int], HostEvent]:
     """Add an event for the first committed entry of each step of a configuration change, on the host of the leader that
@@ -212,9 +213,9 @@ def _insert_steps(
         leaders = group.leaders
         for event, committed in group.entry_events:
             # An uncommitted step may never have happened, and one without a known leader has no host.
-            if not isinstance(event, Move | ConfigRecord) or committed != "yes" or event.term not in leaders:
+            if not isinstance(event, MoveStepEvent | ConfigRecord) or committed != "yes" or event.term not in leaders:
                 continue
-            step, shard = (event.step, event.shard) if isinstance(event, Move) else (event.record, 0)
+            step, shard = (event.step, event.shard) if isinstance(event, MoveStepEvent) else (event.record, 0)
             key = step, group.gid, shard, event.num
             host = peer_name(group.gid, leaders[event.term])
             where = f"shard {shard}, configuration {event.num}" if group.gid else f"{event.num}"
@@ -222,7 +223,11 @@ def _insert_steps(
                 host, f"{format_time(event.time_ms)} entry {event.index}: {step} {where}", "entry", event.term
             )
             # Steps such as "chunk" have no edges. A repeat may come after later steps, so only the first entry counts.
-            if step in _PRECEDING_MOVE_STEPS and key not in steps and _append_to_term(hosts, host, event.term, node):
+            if (
+                step in _PRECEDING_MOVE_STEPS
+                and key not in steps
+                and _insert_at_end_of_leadership(hosts, host, event.term, node)
+            ):
                 steps[key] = node
     return {(step, shard, num): node for (step, _, shard, num), node in steps.items()}
 

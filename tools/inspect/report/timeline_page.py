@@ -330,7 +330,9 @@ def _peer_lanes(
             event.term: event.time_ms for event in shown if event.gid == gid and event.cause == NO_MAJORITY_CAUSE
         }
         # A configuration names the peers as of the group's join, so it counts only if no log names any.
-        members = _members(group) or {name: True for its_gid, name in sorted(configured) if its_gid == gid}
+        members = _is_still_member_by_name(group) or {
+            name: True for its_gid, name in sorted(configured) if its_gid == gid
+        }
         for trace in group:
             # Nothing shows that a peer was removed if no membership names it.
             is_member = members.get(peer_name(gid, trace.head.peer), True)
@@ -350,7 +352,7 @@ def _unread_peer_lanes(gid: int, group: Sequence[PeerTrace], members: Mapping[st
         yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_name(gid))
 
 
-def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
+def _is_still_member_by_name(group: Sequence[PeerTrace]) -> dict[str, bool]:
     """Map the name of each peer that any log of the group lists as a member to whether it is still a member at the end
     of the newest log."""
     found: dict[str, bool] = {}

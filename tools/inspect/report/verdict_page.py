@@ -55,7 +55,7 @@ def traces_of(verdict: Verdict) -> list[PeerTrace]:
     return [found[key] for key in sorted(found)]
 
 
-class Report:
+class VerdictWithMassWrites:
     """A verdict, extended by a scan of all log entries for mass writes, from which the HTML page is built.
 
     `verdict` has those mass writes among its incidents, and `limits` says where some may have been missed.
@@ -68,7 +68,7 @@ class Report:
             (one for one in readable_traces(others) if one.head.cluster == verdict.cluster), traces
         )
         self._disks = AvailableDisks(discover_peers(trace.place for trace in (*traces, *self._old)))
-        self._paths = _command_paths([trace.place for trace in traces])
+        self._paths = _paths_for_suggested_commands([trace.place for trace in traces])
         self._activity = read_activity(self._groups)
         # The undo command takes one directory, which must have the peers of all groups.
         directory = self._paths[0] if len(self._paths) == 1 else Path("DIR")
@@ -169,7 +169,7 @@ def _incident_headline(incidents: Sequence[Incident]) -> str:
     return " ".join(f"{one.title}." for one in named) + f" And {more} more." * (more > 1)
 
 
-def _command_paths(places: Sequence[Path]) -> list[Path]:
+def _paths_for_suggested_commands(places: Sequence[Path]) -> list[Path]:
     """Return the paths to put into suggested commands for `places`: their common parent or grandparent directory if
     they have one, and otherwise the places themselves."""
     if len(places) > 1 and all(place.is_dir() for place in places):
@@ -186,7 +186,7 @@ def verdict_page(
     *,
     redact: bool = False,
 ) -> Page:
-    """Build the HTML page for `verdict` and `traces`, through a `Report`. `redact` replaces each value by a salted
-    hash."""
+    """Build the HTML page for `verdict` and `traces`, through a `VerdictWithMassWrites`. `redact` replaces each value
+    by a salted hash."""
     progress(0, 1)
-    return Report(verdict, traces).page(redact=redact)
+    return VerdictWithMassWrites(verdict, traces).page(redact=redact)

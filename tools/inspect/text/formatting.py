@@ -58,7 +58,7 @@ def format_position(at: tuple[int, int]) -> str:
     return f"{at[0]}:{at[1]}"
 
 
-def format_bytes(data: bytes, longest: int = 64) -> str:
+def format_text_or_hex(data: bytes, longest: int = 64) -> str:
     """Show bytes as text if they are printable UTF-8, else in hex with 0x. Cut them after `longest` bytes."""
     head = data[:longest]
     try:
@@ -78,8 +78,8 @@ def no_log_message(directory: str, cluster: bytes) -> str:
 
 
 def is_text(data: bytes) -> bool:
-    """Return whether `format_bytes` shows these bytes as text."""
-    return format_bytes(data, len(data)).encode() == data
+    """Return whether `format_text_or_hex` shows these bytes as text."""
+    return format_text_or_hex(data, len(data)).encode() == data
 
 
 def escape_unprintable(text: str) -> str:
@@ -109,12 +109,12 @@ _SHELL_ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\
 
 
 def quote_bytes(data: bytes, longest: int = 64) -> str:
-    """Format a key or a value for use inside a sentence: like `format_bytes`, but shell-quoted unless it is a single
-    word.
+    """Format a key or a value for use inside a sentence: like `format_text_or_hex`, but shell-quoted unless it is a
+    single word.
 
     Text that looks like binary data in hex is quoted too, and text with line breaks or tabs is escaped, as in $'...'.
     """
-    text = format_bytes(data, longest)
+    text = format_text_or_hex(data, longest)
     if text.startswith("0x") and (lines := _as_text_if_multiline(data, longest)):
         return "$'" + lines.translate(_SHELL_ESCAPES) + "'"
     # A value that was cut has a space, and finding that is much faster than the pattern.
@@ -127,8 +127,8 @@ def quote_bytes(data: bytes, longest: int = 64) -> str:
 
 
 def _as_text_if_multiline(data: bytes, longest: int) -> str:
-    """Return the data as text, cut as by `format_bytes`, if only line breaks and tabs make it unprintable. Otherwise
-    return ""."""
+    """Return the data as text, cut as by `format_text_or_hex`, if only line breaks and tabs make it unprintable.
+    Otherwise return ""."""
     with suppress(UnicodeDecodeError):
         text, _ = utf_8_decode(data[:longest], "strict", len(data) <= longest)
         if not text.isprintable() and text.translate(_SHELL_ESCAPES).isprintable():
@@ -137,23 +137,24 @@ def _as_text_if_multiline(data: bytes, longest: int) -> str:
 
 
 def format_multiline(data: bytes, longest: int) -> str:
-    """Show bytes like `format_bytes`, but keep line breaks and tabs. Text that looks like binary data is in quotes."""
-    text = format_bytes(data, longest)
+    """Show bytes like `format_text_or_hex`, but keep line breaks and tabs. Text that looks like binary data is in
+    quotes."""
+    text = format_text_or_hex(data, longest)
     if data.startswith(b"0x") and parse_displayed_key(data) != data:
         return f"'{text}'"
     return (text.startswith("0x") and _as_text_if_multiline(data, longest)) or text
 
 
 def unhex_multiline_text(text: str, size: int) -> str:
-    """Reformat `text`, the output of `format_bytes` for a whole value of `size` bytes, so that a value with line breaks
-    is shown as quoted text and not in hex."""
+    """Reformat `text`, the output of `format_text_or_hex` for a whole value of `size` bytes, so that a value with line
+    breaks is shown as quoted text and not in hex."""
     return quote_bytes(bytes.fromhex(text[2:]), size) if text.startswith("0x") and len(text) == 2 + 2 * size else text
 
 
 def parse_displayed_key(typed: bytes) -> bytes:
-    """Return the binary key that `format_bytes` would display as `typed` ("0x..."). If there is no such key, return
-    `typed` unchanged."""
+    """Return the binary key that `format_text_or_hex` would display as `typed` ("0x..."). If there is no such key,
+    return `typed` unchanged."""
     if re.fullmatch(rb"0x(?:[0-9a-f]{2})+", typed):
         key = bytes.fromhex(typed[2:].decode())
-        return key if format_bytes(key, len(key)).encode() == typed else typed
+        return key if format_text_or_hex(key, len(key)).encode() == typed else typed
     return typed

@@ -2,7 +2,7 @@
 
 The process that reads the disk formats the lines (`LogTable`). In each line, a tab separates the description of the
 operation from its annotations. The process that prints replaces the tab, and fits the lines to its terminal
-(`TerminalFilter`).
+(`TerminalLineFormatter`).
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def operation_text(operation: Row) -> str:
     return f"{words}\t{'  '.join(after)}" if after else words
 
 
-class TerminalFilter:
+class TerminalLineFormatter:
     """A filter that prepares the lines of a `LogTable` for standard output.
 
     Lines are fitted to the width only if the output is a terminal and `whole` is false. For `fold`, see `fit_to_width`.

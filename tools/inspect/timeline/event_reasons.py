@@ -42,7 +42,7 @@ class Reason(NamedTuple):
     words: str = ""
 
 
-def parse_line_numbers(name: str, form: str) -> tuple[int, ...]:
+def parse_numbers_in_journal_line(name: str, form: str) -> tuple[int, ...]:
     """Parse the journal line name `name` against the template `form`, which has a {} for each number. Return the
     numbers, or () if it does not match."""
     found = re.fullmatch(form.replace("{}", "([0-9]{1,19})"), name)

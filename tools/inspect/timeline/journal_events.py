@@ -9,8 +9,8 @@ from math import inf
 from shardkv.raftlog.journal_lines import (
     CAUGHT_UP,
     DROPPED_ENTRIES,
-    LAST_HEARTBEAT,
     LAST_HEARTBEAT_ANSWER,
+    LAST_HEARTBEAT_SENT_LINE,
     LEADERLESS,
     PEER_UNREACHABLE,
     SNAPSHOT_LAST_INDEX,
@@ -25,7 +25,7 @@ from shardkv.tools.inspect.timeline.event_reasons import (
     Reason,
     describe_journal_note,
     election_reasons,
-    parse_line_numbers,
+    parse_numbers_in_journal_line,
     step_down_reason,
 )
 from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, PeerRun, StrayError
@@ -99,7 +99,7 @@ def _run_events(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator
     resumed_ms = -IMMEDIATE_STEP_DOWN_MS  # no pause yet
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one
     # counts.
-    superseded = [line for line in run if parse_line_numbers(line["name"], CAUGHT_UP)][:-1]
+    superseded = [line for line in run if parse_numbers_in_journal_line(line["name"], CAUGHT_UP)][:-1]
     for number, line in enumerate(run):
         name = line["name"]
         before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
@@ -141,8 +141,8 @@ def _belongs_to_another_event(name: str) -> bool:
     ):
         return True
     return any(
-        parse_line_numbers(name, form)
-        for form in (LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, SNAPSHOT_LAST_INDEX, SNAPSHOT_REPLACED_ENTRIES)
+        parse_numbers_in_journal_line(name, form)
+        for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER, SNAPSHOT_LAST_INDEX, SNAPSHOT_REPLACED_ENTRIES)
     )
 
 
@@ -152,11 +152,11 @@ def _line_event(gid: int, peer: str, line: Row) -> Event:
     kind = name if name in _TEXT_BY_JOURNAL_LINE else "journal"
     text = _TEXT_BY_JOURNAL_LINE.get(name, "{name} in term {term}").format_map(line)
     event = Event(time_ms, peer, gid, kind, line["term"], text, line["peer"], boot=line["boot"])
-    if numbers := parse_line_numbers(name, DROPPED_ENTRIES):
+    if numbers := parse_numbers_in_journal_line(name, DROPPED_ENTRIES):
         # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
         text = f"drops {_format_entry_range(*numbers)} from its log: overruled by the leader of term {event.term}"
         return replace(event, kind="truncation", text=text, index=numbers[0], last_index=numbers[1])
-    if numbers := parse_line_numbers(name, CAUGHT_UP):
+    if numbers := parse_numbers_in_journal_line(name, CAUGHT_UP):
         text = f"has caught up with peer {event.other}, at entry {numbers[0]}"
         return replace(event, kind="caught-up", text=text, index=numbers[0])
     if noted := describe_journal_note(name):
@@ -176,11 +176,11 @@ def _snapshot_event(event: Event, before: Sequence[Row]) -> Event:
     `before` it."""
     text, index = "has installed a snapshot of the state, which its leader sent", None
     for line in before:
-        if numbers := parse_line_numbers(line["name"], SNAPSHOT_LAST_INDEX):
+        if numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_LAST_INDEX):
             index = numbers[0]
             text += f", up to entry {index}"
         # This line follows the `SNAPSHOT_LAST_INDEX` of its snapshot. Without that, it may be about an earlier one.
-        elif index and (numbers := parse_line_numbers(line["name"], SNAPSHOT_REPLACED_ENTRIES)):
+        elif index and (numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_REPLACED_ENTRIES)):
             text += f"; that replaces its {_format_entry_range(*numbers)}, which it did not know to be committed"
     return replace(event, kind="snapshot", text=text, index=index)
 

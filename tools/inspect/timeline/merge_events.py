@@ -34,9 +34,9 @@ from shardkv.tools.inspect.messages.json_lines import (
     Elected,
     EntryEvent,
     MembersChanged,
-    Move,
+    MoveStepEvent,
     NewEpoch,
-    Repaired,
+    RepairsRecorded,
     from_json,
 )
 from shardkv.tools.inspect.text.formatting import (
@@ -66,17 +66,19 @@ def timeline_events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) 
             peers = list(group.traces.values())
             entries = _in_log_order(peers, _entry_events(group, disks, journals), journals)
             found += [
-                *_add_entry_events(_add_config_to_caught_up_events(group, journals), entries),
+                *_merge_journal_and_entry_events(_add_config_to_caught_up_events(group, journals), entries),
                 *_clock_skew_events(peers),
             ]
         found += _deposed_leader_events(journals)
     if 0 in groups:
         found += _unlogged_config_events(groups, max((event.time_ms for event in found), default=0))
     # A crash that is dated by an entry comes after that entry.
-    return sorted(found, key=lambda event: (event.sort_time(), event.kind == "crash" and not _restarts_at_once(event)))
+    return sorted(
+        found, key=lambda event: (event.sort_time(), event.kind == "crash" and not _restarted_in_same_ms(event))
+    )
 
 
-def _restarts_at_once(crash: Event) -> bool:
+def _restarted_in_same_ms(crash: Event) -> bool:
     """Return whether the peer started again in the same millisecond as `crash`, which can happen in a simulation."""
     return crash.sort_time() == (crash.until_ms if crash.run is None else crash.run.restart_ms)
 
@@ -123,7 +125,7 @@ def _election_stage(event: Event) -> tuple[int, int]:
     return event.term, _ELECTION_STEP_ORDER.get(event.kind, 0)
 
 
-def _add_entry_events(journals: Sequence[Event], entries: Sequence[Event]) -> list[Event]:
+def _merge_journal_and_entry_events(journals: Sequence[Event], entries: Sequence[Event]) -> list[Event]:
     """Return the journal events `journals` combined with the events from log `entries`.
 
     An election that only an entry records is placed before its followers' events, and before the crash that kept it out
@@ -474,7 +476,7 @@ def _describe_entry(event: EntryEvent) -> tuple[str, str] | None:
             return "members", f"{change}{members}, at level {event.level}"
         case NewEpoch(epoch):
             return "rebuild", f"obeys rebuilt controllers from now on, and no older ones (epoch {epoch})"
-        case Move(step, shard, num):
+        case MoveStepEvent(step, shard, num):
             return (
                 "move",
                 f"shard {shard}, configuration {num}: {_MOVE_STEP_TEXTS.get(step, step).format_map(vars(event))}",
@@ -578,10 +580,10 @@ def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[
 
 def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
     """Mark the configurations that a rebuild, a recovery or a restore has made."""
-    records = [entry for entry, _ in controllers.entry_events if isinstance(entry, Repaired)]
+    records = [entry for entry, _ in controllers.entry_events if isinstance(entry, RepairsRecorded)]
     # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never
     # posted.
-    latest = max(records, key=lambda record: (record.term, record.index), default=Repaired([]))
+    latest = max(records, key=lambda record: (record.term, record.index), default=RepairsRecorded([]))
     for kind, num, text in latest.made:
         if num in configs:  # a repair is recorded before its change is posted
             configs[num].repair = kind
@@ -613,13 +615,13 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
             config.moves.append(move)
 
 
-def _committed_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, Move]]:
+def _committed_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, MoveStepEvent]]:
     """Return the committed steps of shard moves, keyed by (group, shard, configuration number) and then by step name.
     If a step was repeated, the first is kept."""
-    steps: dict[tuple[int, int, int], dict[str, Move]] = {}
+    steps: dict[tuple[int, int, int], dict[str, MoveStepEvent]] = {}
     for gid, group in groups.items():
         for entry, committed in group.entry_events:
-            if isinstance(entry, Move) and committed == "yes":
+            if isinstance(entry, MoveStepEvent) and committed == "yes":
                 steps.setdefault((gid, entry.shard, entry.num), {}).setdefault(entry.step, entry)
     return steps
 

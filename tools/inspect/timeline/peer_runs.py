@@ -19,11 +19,11 @@ from math import inf
 from typing import Literal, NamedTuple
 
 from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS, RaftConfig
-from shardkv.raftlog.journal_lines import LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER, PEER_UNREACHABLE, Cause
+from shardkv.raftlog.journal_lines import LAST_HEARTBEAT_ANSWER, LAST_HEARTBEAT_SENT_LINE, PEER_UNREACHABLE, Cause
 from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
-from shardkv.tools.inspect.timeline.event_reasons import parse_line_numbers
+from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 
 MAX_LEADER_LOSS_DETECTION_MS = round(1000 * RaftConfig().idle_heartbeat_s) + 2 * MAX_ELECTION_TIMEOUT_MS
 """The longest time that a running follower takes to notice that its leader is gone, whatever its settings."""
@@ -154,7 +154,7 @@ def find_runs(disks: Sequence[DiskRunEvidence]) -> GroupRuns:
         # A peer's log of events goes on when its disk is replaced, so an end may belong to a run on an old disk.
         own_disks = [other for other in disks if other.peer == disk.peer]
         for end in disk.known_ends:
-            run = _run_for_known_exit(end, (run for other in own_disks for run in by_disk[other]))
+            run = _find_run_ended_by_exit(end, (run for other in own_disks for run in by_disk[other]))
             survived = run is not None and _ran_on_after_error(run, end)
             if run is not None and run.known_end is None and not survived:
                 runs = by_disk[run.disk]
@@ -183,7 +183,7 @@ def _split_at_starts(disk: DiskRunEvidence) -> Iterator[PeerRun]:
 # --- known ends -------------------------------------------------------------------------------------------------------
 
 
-def _run_for_known_exit(end: KnownProcessExit, runs: Iterable[PeerRun]) -> PeerRun | None:
+def _find_run_ended_by_exit(end: KnownProcessExit, runs: Iterable[PeerRun]) -> PeerRun | None:
     """Return the run to which the known end `end` belongs: the last of `runs` that started between that process's
     launch and its end, or None."""
 
@@ -212,7 +212,7 @@ def _run_with_known_exit(run: PeerRun, end: KnownProcessExit) -> PeerRun:
 # --- what the other disks know ----------------------------------------------------------------------------------------
 
 _LAST_HEARTBEAT_PREFIX, _LAST_ANSWER_PREFIX = (
-    form.partition("{")[0] for form in (LAST_HEARTBEAT, LAST_HEARTBEAT_ANSWER)
+    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER)
 )
 
 
@@ -260,11 +260,15 @@ class _LifeEvidence:
             # and a start, do not mean that a leader was missed.
             elif name in (Cause.DEAD_LEADER, Cause.TIMEOUT) and peer != disk.peer:
                 self._successions[peer].append(MissedContact(time_ms, f"{disk.name} began an election to succeed it"))
-            elif name.startswith(_LAST_HEARTBEAT_PREFIX) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT)):
+            elif name.startswith(_LAST_HEARTBEAT_PREFIX) and (
+                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_SENT_LINE)
+            ):
                 # The group's time may be ahead of the wall clocks, but no heartbeat arrives before it is sent.
                 self._led_until[term] = max(self._led_until[term], min(numbers[0], time_ms))
                 self._heartbeats_from = min(self._heartbeats_from, term)
-            elif name.startswith(_LAST_ANSWER_PREFIX) and (numbers := parse_line_numbers(name, LAST_HEARTBEAT_ANSWER)):
+            elif name.startswith(_LAST_ANSWER_PREFIX) and (
+                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER)
+            ):
                 # The numbers are the follower's incarnation, and when the heartbeat that it answered was sent.
                 self._answers[peer, numbers[0]].append((time_ms, numbers[1]))
 

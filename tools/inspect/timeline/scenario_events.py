@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from shardkv.places import parse_peer_name
-from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, KnownExit, ScenarioRecord
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, KnownExit, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.peer_runs import MAX_EXIT_DELAY_MS, PeerRun
 
@@ -69,7 +69,7 @@ def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
         if event.kind == "crash" and event.run is not None:
             unmatched.setdefault(peer_of_disk(event.peer), []).append((index, event.run))
     for known in sorted(exits, key=lambda known: known.time_ms):
-        text, cause = f"is down: {known.why}", None if known.how == EXIT_ORDERED else UNPLANNED_CRASH_CAUSE
+        text, cause = f"is down: {known.why}", None if known.how == EXIT_BY_TEST_STEP else UNPLANNED_CRASH_CAUSE
         crashes = unmatched.get(known.peer, [])
         crash = next((crash for crash in crashes if _may_end_at(crash[1], known.time_ms)), None)
         if crash is None:  # its journal is wiped, or it is a kvsrv, which keeps none

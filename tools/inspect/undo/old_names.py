@@ -13,7 +13,7 @@ from typing import NamedTuple
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.inspect.history.write_runs import LoggedWrite, WriteRun
-from shardkv.tools.inspect.history.writers import Writer
+from shardkv.tools.inspect.history.writers import WriteSender
 
 
 class ResolvedRunName(NamedTuple):
@@ -38,10 +38,10 @@ class TokenlessRunNameResolver:
         self._given = Counter(names)
         self._prefix, self._since_ms, self._until_ms = prefix.hex(), since_ms, until_ms
         old = [name for name in self._given if name.writer.lacks_token]
-        self._ends: dict[RunName, dict[Writer, set[int]]] = {name: {} for name in old}
+        self._ends: dict[RunName, dict[WriteSender, set[int]]] = {name: {} for name in old}
         """For each name without a token, and each writer that it covers: which of the name's two times that writer
         wrote at."""
-        self._selected: dict[RunName, dict[Writer, set[int]]] = {name: {} for name in old}
+        self._selected: dict[RunName, dict[WriteSender, set[int]]] = {name: {} for name in old}
         """For each name without a token, and each writer that it covers: the times of the writes that the undo's
         filters select."""
 

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.history.related_runs import other_runs_of_same_accide
 from shardkv.tools.inspect.history.write_run_names import SHARED_RUN_WARNING, RunName
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.configs import Configuration
-from shardkv.tools.inspect.messages.progress import Progress
+from shardkv.tools.inspect.messages.progress import ProgressCallback
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.point_in_time.group_state import STOP_TIME_TOLERANCE_MS
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
@@ -68,7 +68,9 @@ class KeyUndo(NamedTuple):
 
 
 @contextmanager
-def plan_undo(directory: Path, request: UndoRequest, shards: int | None, progress: Progress) -> Iterator[UndoPlan]:
+def plan_undo(
+    directory: Path, request: UndoRequest, shards: int | None, progress: ProgressCallback
+) -> Iterator[UndoPlan]:
     """Read the disks in `directory`, and yield the `UndoPlan` for `request`. The plan is valid only inside the `with`
     block. Raises `Failure`."""
     resolver = TokenlessRunNameResolver(request.names, request.prefix, request.since_ms, request.until_ms)

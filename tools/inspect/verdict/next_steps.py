@@ -1,7 +1,7 @@
 """The verdict's findings about shards that are not served, and about steps that the operator still has to take.
 
-The steps come from `shardkv.tools.cluster.remote.unfinished`, as they do for `status`. Here its `Situation` is built
-from disks.
+The steps come from `shardkv.tools.cluster.remote.unfinished`, as they do for `status`. Here its `Situation`
+is built from disks.
 """
 
 from __future__ import annotations
@@ -12,7 +12,12 @@ from dataclasses import replace
 
 from shardkv.places import parse_peer_name
 from shardkv.raftlog.types import HIGHEST_LEVEL
-from shardkv.tools.cluster.remote.unfinished import Situation, gid_from_peer_name, lost_groups_for_rebuild, unfinished
+from shardkv.tools.cluster.remote.unfinished import (
+    Situation,
+    gid_from_peer_name,
+    lost_groups_for_rebuild,
+    pending_operator_steps,
+)
 from shardkv.tools.inspect.checks import cluster_findings
 from shardkv.tools.inspect.checks.advice import add_lost_option_to_advice
 from shardkv.tools.inspect.checks.cluster_findings import UnservedReason
@@ -40,13 +45,13 @@ def add_next_steps(
     now = _cluster_situation(disks, scope, members, known, earlier)
     steps = [
         Finding("fault" if step.is_due else "note", "unfinished", WHOLE_CLUSTER_PLACE, step.text, advice=step.advice)
-        for step in unfinished(now)
+        for step in pending_operator_steps(now)
     ]
     # Each of them was made from one group, and could not take into account that other groups are lost too.
     revised = [
         replace(one, advice=add_lost_option_to_advice(one.advice, lost_groups_for_rebuild(now))) for one in earlier
     ]
-    return [*revised, *steps, *_unserved_findings(now, members, known), *_old_feature_level(now)]
+    return [*revised, *steps, *_unserved_findings(now, members, known), *_old_feature_level_findings(now)]
 
 
 def _cluster_situation(
@@ -164,7 +169,7 @@ def _groups_without_majority(members: ClassifiedDisks, earlier: Sequence[Finding
     groups = members.groups
     lost_voters: Counter[int] = Counter()
     # An unreadable directory without a peer's name cannot be counted for any group.
-    for gid, peer in filter(None, map(parse_peer_name, _lost_logs(members, earlier))):
+    for gid, peer in filter(None, map(parse_peer_name, _peers_with_lost_logs(members, earlier))):
         is_learner = gid in groups and groups[gid].is_non_voter(peer)
         if not is_learner:
             lost_voters[gid] += 1
@@ -172,7 +177,7 @@ def _groups_without_majority(members: ClassifiedDisks, earlier: Sequence[Finding
     return frozenset(gid for gid, count in lost_voters.items() if gid not in groups or 2 * count >= groups[gid].size)
 
 
-def _lost_logs(members: ClassifiedDisks, earlier: Sequence[Finding]) -> set[str]:
+def _peers_with_lost_logs(members: ClassifiedDisks, earlier: Sequence[Finding]) -> set[str]:
     """Return the names of the peers whose logs are missing or damaged."""
     lost = {name for finding in earlier if finding.kind in ("missing", "damaged") for name in finding.suspects}
     for group in members.groups.values():
@@ -248,9 +253,9 @@ def _unserved_shards(
     return shards
 
 
-def _old_feature_level(now: Situation) -> Iterator[Finding]:
+def _old_feature_level_findings(now: Situation) -> Iterator[Finding]:
     """Yield a finding if all groups are at the same feature level, and this release offers a higher one."""
     levels = set(now.levels.values())
-    # Different levels are an upgrade that has not finished, which `unfinished` reports.
+    # Different levels are an upgrade that has not finished, which `pending_operator_steps` reports.
     if len(levels) == 1 and (level := levels.pop()) < HIGHEST_LEVEL:
         yield cluster_findings.old_feature_level(level)

@@ -22,7 +22,7 @@ from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback, read_disk_facts, refresh_facts, verify_disks
 from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
-from shardkv.tools.inspect.cluster.event_log import EventLogSummary, ignore_disk_replacements, read_event_log
+from shardkv.tools.inspect.cluster.event_log import EventLogSummary, drop_false_stale_starts, read_event_log
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
@@ -126,7 +126,7 @@ def _read_inputs(scope: InspectScope, progress: ProgressCallback) -> _CheckInput
     # The event logs are read first, so that no disk is older than what its event log says.
     event_logs = {place: read_event_log(place) for place in scope.places}
     all_disks = verify_disks([*scope.places, *scope.aside], progress)
-    event_logs = ignore_disk_replacements(event_logs, all_disks)
+    event_logs = drop_false_stale_starts(event_logs, all_disks)
 
     # Only the controllers know which groups are retired. So sort once to find them, and again without those groups.
     members = member_check.classify_disks(all_disks, scope)
@@ -174,7 +174,7 @@ def _mismatches(inputs: _CheckInputs) -> Iterator[Finding]:
     has_restore = any(
         one.local and InitialDataSource.parse(one.source).kind == "restore" for one in inputs.scope.folders
     )
-    yield from shard_check.shard_check(members.groups, inputs.known, has_restore=has_restore)
+    yield from shard_check.find_stale_groups(members.groups, inputs.known, has_restore=has_restore)
 
 
 def _with_fork_of_duplicate(faults: list[Finding], fork: Finding | None) -> list[Finding]:
@@ -324,7 +324,7 @@ def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
     without comparing every record."""
     event_logs = {place: read_event_log(place) for place in places}
     disks = read_disk_facts(places)
-    event_logs = ignore_disk_replacements(event_logs, disks)
+    event_logs = drop_false_stale_starts(event_logs, disks)
     members = member_check.classify_disks(disks, InspectScope(tuple(places), (), (), ()))
     group = next(iter(members.groups.values()), ReplicaGroup(0, ()))
     if any(compare_replicas(group)) and any(log.facts.running for log in group.logs):

@@ -36,7 +36,7 @@ SLOW_STATE_COMMIT_S = (0.025, 0.035)
 """The range of commit times of the returning peer's `state/`. It is so slow that clients write more during a snapshot
 than a log keeps in memory."""
 COMPACT_AT_LOG_BYTES = 4_000
-SNAPSHOT_RESERVE_BYTES = 100
+SNAPSHOT_MIN_FREE_BYTES = 100
 CAUGHT_UP_MAX_LAG_ENTRIES = 16
 """How many entries the peer may lag and still count as caught up. With `SLOW_LINK_DELAY_S`, it always lags by about
 this many."""
@@ -96,7 +96,7 @@ class CatchUpPhase:
             log_bytes=COMPACT_AT_LOG_BYTES,
             keep_bytes=0,
             flush_idle_s=0.05,
-            snapshot_reserve_bytes=SNAPSHOT_RESERVE_BYTES,
+            snapshot_reserve_bytes=SNAPSHOT_MIN_FREE_BYTES,
         )
         self.world._disk_conditions = DiskConditions()
         for name, alive in group.peers.items():
@@ -127,7 +127,7 @@ class CatchUpPhase:
         states = [alive.node.rsm.live.size_bytes(alive.machine.tables) for alive in self.group.peers.values()]
         disk = self.world._disks[self.group.names[self.peer], "state"]
         usual = max(disk.used_bytes, disk.tables["meta"].size_bytes + max(states)) + max(states) // 2
-        disk.capacity_bytes = max(usual, self._peak_state_bytes()) + SNAPSHOT_RESERVE_BYTES
+        disk.capacity_bytes = max(usual, self._peak_state_bytes()) + SNAPSHOT_MIN_FREE_BYTES
 
     def _peak_state_bytes(self) -> int:
         """Return the largest size that the peer's state reaches while it applies its own log, measured on copies of its
@@ -165,7 +165,7 @@ def _raise(error: BaseException) -> None:
     raise error
 
 
-def choose_down_peer(groups: list[SimGroup], bad: set[str], rng: Random) -> tuple[SimGroup, int] | None:
+def choose_peer_to_restart(groups: list[SimGroup], bad: set[str], rng: Random) -> tuple[SimGroup, int] | None:
     """Choose a peer that is down, and whose disk is not damaged."""
     away = [
         (group, peer)

@@ -35,12 +35,12 @@ async def create_key(cluster: SimCluster, key: str) -> None:
     """Write `CORRUPTIBLE_VALUE` to the new `key`, and retry until it is there. Where shards keep few sessions, an
     attempt may end with `Maybe`."""
     client = cluster.client()
-    while not await has_key(cluster, key):
+    while not await has_key_with_expected_value(cluster, key):
         with suppress(Maybe, VersionMismatch):
             await client.put(key, CORRUPTIBLE_VALUE, 0)
 
 
-async def has_key(cluster: SimCluster, key: str) -> bool:
+async def has_key_with_expected_value(cluster: SimCluster, key: str) -> bool:
     """Return whether `key` exists and has the value that `create_key` writes."""
     try:
         return (await cluster.client().get(key)).value == CORRUPTIBLE_VALUE
@@ -48,7 +48,7 @@ async def has_key(cluster: SimCluster, key: str) -> bool:
         return False
 
 
-def has_shard(group: SimGroup, shard: int, state: State) -> bool:
+def has_shard_in_state(group: SimGroup, shard: int, state: State) -> bool:
     """Whether a peer of the group has the shard in this state."""
     return any(
         isinstance(peer.machine, VersionedMachine) and peer.machine.record(peer.node.view, shard).state is state
@@ -96,7 +96,7 @@ async def send_corrupt_pages(context: DrillContext) -> bool:
             f"a shard was copied {len(ledger.copies)} times in {CORRUPT_PAGES_DURATION_S} s"
         )
         ledger.wrong_pages = False
-    assert await has_key(context.cluster, "drill"), "a wrong row was installed"
+    assert await has_key_with_expected_value(context.cluster, "drill"), "a wrong row was installed"
     return True
 
 
@@ -120,7 +120,7 @@ async def cancel_a_waiting_change(context: DrillContext) -> bool:
         nursery.start_soon(cancel)
         with suppress(Refused):
             await context.controller.move(*move)
-    assert await has_key(context.cluster, "drill")
+    assert await has_key_with_expected_value(context.cluster, "drill")
     target.start(*up)
     return True
 
@@ -144,9 +144,9 @@ async def start_cloned_cluster(context: DrillContext) -> bool:
         await controller.directory.report(
             gid, dict(zip(server_names(gid, len(group.names)), group._addresses, strict=True))
         )
-    assert await has_key(new, "drill"), "the restored cluster has lost a write"
+    assert await has_key_with_expected_value(new, "drill"), "the restored cluster has lost a write"
     await create_key(new, "drill restored")
-    assert not await has_key(old, "drill restored"), "the restored cluster wrote into the old one"
+    assert not await has_key_with_expected_value(old, "drill restored"), "the restored cluster wrote into the old one"
     for group in new._raft_groups():
         group.crash()
     return True
@@ -162,7 +162,7 @@ async def stop_source_before_cleanup(context: DrillContext) -> bool:
         return False
     source, second = context.cluster.group(config.shards[shard]), context.cluster.group(others[0])
     up = sorted(source.peers)
-    second_has = partial(has_shard, second, shard)
+    second_has = partial(has_shard_in_state, second, shard)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(context.controller.move, shard, second._gid)
         await second._world._until(lambda: second_has(State.SERVING), 0.001)

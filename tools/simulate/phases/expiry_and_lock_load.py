@@ -30,7 +30,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld, sub_rng
 FIRST_SCENARIO_GID = 75
 KEYS_PER_BATCH, CACHE_FILL_BATCHES = 2000, 4
 """The number of keys in each `put_many` that fills the cache, and the number of such calls."""
-MASS_EXPIRY_DISK = DiskConditions(commit_s=(0.03, 0.04))
+MASS_EXPIRY_DISK_CONDITIONS = DiskConditions(commit_s=(0.03, 0.04))
 """The disk for the mass expiry. Computation takes no virtual time, so with fast disks the whole cache would be filled
 before the second EXPIRE is due."""
 MAX_LOCK_IDLE_FOR_LOST_WAITERS_S = 2.2
@@ -152,7 +152,7 @@ async def run_load(world: SimWorld, what: str, hosts: count[int]) -> None:
     """Run the load named `what` on a new cluster. The network of `world` must be reliable. `hosts` is the counter that
     numbers client hosts. Raises `LoadBroken`."""
     rng, gid = world.rng(what), FIRST_SCENARIO_GID + list(LOAD_SCENARIOS).index(what)
-    world._disk_conditions = MASS_EXPIRY_DISK if what == MASS_EXPIRY_SCENARIO else DiskConditions()
+    world._disk_conditions = MASS_EXPIRY_DISK_CONDITIONS if what == MASS_EXPIRY_SCENARIO else DiskConditions()
     cluster = SimCluster(world, store="kvsrv", replicas=rng.choice((1, 3)), shards=rng.choice((1, 4, 12)))
     cluster._hosts = hosts
     # The usual name belongs to a host of the world's main cluster.

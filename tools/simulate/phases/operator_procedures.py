@@ -27,7 +27,7 @@ from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import NoMember, Recovery
 from shardkv.tools.simulate.duplicate_group import (
     DuplicateGroupAccepted,
-    addresses_by_name,
+    addresses_by_regular_peer_name,
     check_duplicate_refused,
     start_duplicate_group,
 )
@@ -238,7 +238,7 @@ class ProceduresPhase:
             await self._check_join_refused(rng.choice(spare or site.live_gids()))
             for twin in self._duplicates:  # its own peers may not know the new controllers, or be between two tries
                 with suppress(KvError):
-                    await site.controller_client().report(twin._gid, addresses_by_name(twin))
+                    await site.controller_client().report(twin._gid, addresses_by_regular_peer_name(twin))
             await self._rebuild_controllers()
         await self._recover_lost_groups()
         self._world.net.conditions = RELIABLE

@@ -34,8 +34,8 @@ from shardkv.tools.simulate.phases.drills import (
     DrillContext,
     cancel_a_waiting_change,
     create_key,
-    has_key,
-    has_shard,
+    has_key_with_expected_value,
+    has_shard_in_state,
     send_corrupt_pages,
 )
 from shardkv.tools.testkit.history.watch_and_lock_checks import (
@@ -64,7 +64,7 @@ async def _prepare_move(context: DrillContext) -> tuple[int, int]:
     return move
 
 
-async def _group_leader_follower(context: DrillContext) -> tuple[SimGroup, int, int]:
+async def _pick_group_leader_and_follower(context: DrillContext) -> tuple[SimGroup, int, int]:
     """Return the group that owns the drill's keys, its leader, and a random follower."""
     config, _ = await context.controller.current()
     group = context.cluster.group(config.shards[config.shard_of("drill")])
@@ -84,14 +84,16 @@ async def cancel_after_the_install(context: DrillContext) -> None:
     first, target = context.cluster._controller(), context.cluster.group(move[1])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.controller.move, *move)
-        await target._world._until(partial(has_shard, target, move[0], State.SERVING), 0.001)
+        await target._world._until(partial(has_shard_in_state, target, move[0], State.SERVING), 0.001)
         first.host.alive = False
         nursery.cancel_scope.cancel()
     await context.cluster.client().put("{drill}moved", CORRUPTIBLE_VALUE)
-    assert await has_key(context.cluster, "{drill}moved"), "the source answers a get, while the target takes puts"
+    assert await has_key_with_expected_value(context.cluster, "{drill}moved"), (
+        "the source answers a get, while the target takes puts"
+    )
     await context.controller.cancel()
     await context.controller.init_controller()
-    assert await has_key(context.cluster, "drill")
+    assert await has_key_with_expected_value(context.cluster, "drill")
 
 
 class _FirstWriteStallingConfigStore:
@@ -149,7 +151,7 @@ async def race_two_controllers(context: DrillContext, *, arrives: bool) -> None:
     assert config.shards[shard] == (source if arrives else target), (
         f"a lost post counts as change {num}, and has moved nothing"
     )
-    assert await has_key(context.cluster, "drill")
+    assert await has_key_with_expected_value(context.cluster, "drill")
 
 
 async def move_before_an_expiry(context: DrillContext) -> None:
@@ -181,7 +183,7 @@ async def snapshot_before_a_flush(context: DrillContext) -> None:
     """Make a follower install a snapshot while its last applied write is only in memory. Check that nothing of that
     unflushed write leaks into the new state."""
     cluster = context.cluster
-    group, number, other = await _group_leader_follower(context)
+    group, number, other = await _pick_group_leader_and_follower(context)
     leader, follower = group.peers[number].node, group.peers[other]
     node = follower.node
 
@@ -209,7 +211,7 @@ async def snapshot_before_a_flush(context: DrillContext) -> None:
 async def roll_back_disk_past_a_write(context: DrillContext) -> None:
     """Restart a follower from a copy of its disks that lacks an acknowledged write. Check that it detects the rollback
     and catches up."""
-    group, _, peer = await _group_leader_follower(context)
+    group, _, peer = await _pick_group_leader_and_follower(context)
     copy = DiskRollback(_new_nemesis(context), group, peer)
     await create_key(context.cluster, "drill")
     await trio.sleep(group._config.heartbeat_s)
@@ -221,13 +223,13 @@ async def roll_back_disk_past_a_write(context: DrillContext) -> None:
 async def damage_the_only_copy(context: DrillContext) -> None:
     """Let only the leader and one follower store a write, then crash the leader and corrupt the follower's entry. Check
     that the write is not lost."""
-    group, _, peer = await _group_leader_follower(context)
+    group, _, peer = await _pick_group_leader_and_follower(context)
     await create_key(context.cluster, "{drill}before")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(corrupt_entry_of_bare_majority, _new_nemesis(context), group, peer, 0.2)
         await trio.sleep(0.01)
         await create_key(context.cluster, "drill")
-    assert await has_key(context.cluster, "drill"), "a write is lost"
+    assert await has_key_with_expected_value(context.cluster, "drill"), "a write is lost"
 
 
 async def send_freeze_as_client(context: DrillContext) -> None:
@@ -242,7 +244,7 @@ async def send_freeze_as_client(context: DrillContext) -> None:
     reply = await caller.call(Method.WRITE, [0, 0, 0, 0, encode_command(freeze)], deadline_s=None)
     is_refused = "is sent as MOVE" in str(reply)  # tidy: this tests the message
     assert is_refused, f"group {source._gid} took a freeze as a write: {reply}"
-    assert await has_key(context.cluster, "drill")
+    assert await has_key_with_expected_value(context.cluster, "drill")
 
 
 async def write_before_all_groups_leave(context: DrillContext) -> None:
@@ -255,7 +257,7 @@ async def write_before_all_groups_leave(context: DrillContext) -> None:
     with suppress(Refused):
         await slow.leave(context.alive)
     assert (await context.controller.current())[0].groups, "the last group has left with a key"
-    assert await has_key(context.cluster, "drill")
+    assert await has_key_with_expected_value(context.cluster, "drill")
 
 
 async def lose_a_reply_before_a_move(context: DrillContext) -> None:
@@ -281,7 +283,7 @@ async def lose_a_reply_before_a_move(context: DrillContext) -> None:
 async def overwrite_waiting_writes(context: DrillContext) -> None:
     """Submit writes to a leader that is cut off, and let the next leader overwrite their log entries. Check that the
     lost writes do not get the replies of the entries that replaced them."""
-    group, old, _ = await _group_leader_follower(context)
+    group, old, _ = await _pick_group_leader_and_follower(context)
     node = group.peers[old].node
     outcomes: list[OperationOutcome] = []
     with group._world.cut(links_between([group.names[old]], group.names.values())):
@@ -299,7 +301,7 @@ async def overwrite_waiting_writes(context: DrillContext) -> None:
 async def read_at_a_new_leader(context: DrillContext) -> None:
     """Cut off a leader when only it knows that a write is committed, and read from the next leader before that knows it
     too. Check that the read sees the write."""
-    group, old, _ = await _group_leader_follower(context)
+    group, old, _ = await _pick_group_leader_and_follower(context)
     await create_key(context.cluster, "{drill}before")
     world, written = group._world, trio.Event()
     with ExitStack() as stack:

@@ -80,7 +80,7 @@ def _read_before_start(
     if stored.starts == 0:  # a new disk has nothing to recover, so this counts as no restart
         return partial(_check_empty_peer_cannot_vote, peer, report)
     report(RestartResult(peer, "not", GAP_PEER_EXITED, is_update=False))
-    return _RestartAudit(peer, stored, _expected_states(stored, state, machine), report).compare
+    return _RestartAudit(peer, stored, _expected_facts_after_replay(stored, state, machine), report).compare
 
 
 def _check_empty_peer_cannot_vote(peer: str, report: ReportResultCallback, node: Node) -> None:
@@ -118,7 +118,7 @@ class _RestartAudit:
         self._compare_with_old_disk(running, was_emptied)
         self._compare_with_new_disk(running, after)
         if self._gap:  # the repaired disk says what there is to replay
-            self._states = _expected_states(after, rsm.writer.engine, rsm.machine)
+            self._states = _expected_facts_after_replay(after, rsm.writer.engine, rsm.machine)
         if new_machine_like(rsm.machine) is None or rsm.sessions_max != MAX_SESSIONS_PER_SCOPE:
             self._report_result(GAP_CUSTOM_STATE_MACHINE)
         elif not self._states:
@@ -203,7 +203,9 @@ def _live_raft_fields(node: Node) -> InitialRaftCoreState:
     )
 
 
-def _expected_states(stored: DiskContents, state: Engine | None, machine: StateMachine) -> dict[LogId, Facts]:
+def _expected_facts_after_replay(
+    stored: DiskContents, state: Engine | None, machine: StateMachine
+) -> dict[LogId, Facts]:
     """Return the result of `replay`, or nothing if the disk does not determine the state."""
     own_copy = new_machine_like(machine)
     if own_copy is None or state is None or stored.raft is None or stored.raft.snapshot is None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 AuditExtent = Literal["not", "partly", "fully"]
-CheckSubject = Literal["promises", "logs", "states"]
+LiveCheckKind = Literal["promises", "logs", "states"]
 GAP_NO_WRITE_CHECKED = "no write before the restart was checked"
 MAX_FAILURES_SHOWN = 3
 """How many wrong restarts a failure describes. One bug usually spoils them all."""
@@ -34,7 +34,7 @@ class LiveCheck(NamedTuple):
     """One comparison of a running peer with its disk. `skipped` says why it could not be made."""
 
     peer: str
-    subject: CheckSubject
+    subject: LiveCheckKind
     skipped: str = ""
     difference: str = ""
     time_ms: int = 0

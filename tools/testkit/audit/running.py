@@ -25,7 +25,7 @@ from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
 from shardkv.raftlog.types import ZERO_LOG_ID, HardState, InitialState, LogId, Membership
 from shardkv.store.engine import Engine, EngineFenced, StoreError
-from shardkv.store.failpoints import DurableStep
+from shardkv.store.failpoints import DurableStepFailpoints
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.testkit.audit.differences import (
     entries_between,
@@ -35,7 +35,7 @@ from shardkv.tools.testkit.audit.differences import (
 )
 from shardkv.tools.testkit.audit.facts import Facts, new_machine_like, snapshot_facts
 from shardkv.tools.testkit.audit.overwrites import OutsideOverwriteDetector
-from shardkv.tools.testkit.audit.results import CheckSubject, LiveCheck, ReportResultCallback
+from shardkv.tools.testkit.audit.results import LiveCheck, LiveCheckKind, ReportResultCallback
 from shardkv.tools.testkit.audit.votes import vote_rule_violations
 
 StartOnDiskCopyFunction = Callable[[Engine, Engine], InitialState]
@@ -73,7 +73,7 @@ class RunningPeerAuditor:
         self._acknowledged = 0, 0
         self._highest = ZERO_LOG_ID
         """The greatest entry that has been durable in this run."""
-        self._storing: dict[DurableStep, _PendingWrite] = {}
+        self._storing: dict[DurableStepFailpoints, _PendingWrite] = {}
         self._situation: object = None
         self._counts: Counter[str] = Counter()
         log, state = _overwrite_detectors(node.log.engine), _overwrite_detectors(node.rsm.writer.engine)
@@ -125,7 +125,7 @@ class RunningPeerAuditor:
         """Remember what this installation must store."""
         self._storing[SWITCH_SLOT_STEP] = _PendingWrite(snapshot_facts(at, membership, state_hash, time_ms))
 
-    def committed(self, step: DurableStep) -> None:
+    def committed(self, step: DurableStepFailpoints) -> None:
         """Read back what a start would find after this commit."""
         live, moment = self._live, f"at {step.done.name}"
         if self._has_stopped:
@@ -158,14 +158,14 @@ class RunningPeerAuditor:
         count = self._counts[event] = self._counts[event] + 1
         return count == 1 or (count.bit_count() == 1 and count.bit_length() % 2 == 0)
 
-    def _check_unless_long_log(self, subject: CheckSubject, moment: str, differences: Iterator[str]) -> None:
+    def _check_unless_long_log(self, subject: LiveCheckKind, moment: str, differences: Iterator[str]) -> None:
         if self._live.log.bytes > MAX_AUDITED_LOG_BYTES:
             self._was_long = True
             self._report(LiveCheck(self._peer, subject, skipped=SKIP_REASON_LONG_LOG))
         else:
             self._check(subject, moment, differences)
 
-    def _check(self, subject: CheckSubject, moment: str, differences: Iterator[str]) -> None:
+    def _check(self, subject: LiveCheckKind, moment: str, differences: Iterator[str]) -> None:
         if self._has_stopped:
             return
         if self._is_damaged:
@@ -193,7 +193,7 @@ class RunningPeerAuditor:
             self._has_stopped = True
             self._report(LiveCheck(self._peer, subject, difference=f"after a crash {moment}, {wrong}"))
 
-    def _skip_if_overwritten(self, subject: CheckSubject) -> bool:
+    def _skip_if_overwritten(self, subject: LiveCheckKind) -> bool:
         """Report the check as skipped if it reads a database that somebody else has overwritten, and return whether it
         was skipped."""
         is_overwritten = any(detector.is_overwritten() for detector in self._detectors[subject])

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
-from shardkv.tools.testkit.check_crashes.folder import Tree, read_times, read_tree, write_tree
+from shardkv.tools.testkit.check_crashes.folder import Tree, read_access_and_change_times, read_tree, write_tree
 from shardkv.tools.testkit.check_crashes.forks import CAUSE_PROCESS_DIED, CAUSE_TIMEOUT, ForkRunner
 from shardkv.tools.testkit.check_crashes.functions import (
     ForkFailure,
@@ -30,7 +30,7 @@ from shardkv.tools.testkit.check_crashes.functions import (
 )
 from shardkv.tools.testkit.check_crashes.inherited_state import InheritedState
 from shardkv.tools.testkit.check_crashes.injector import Injector
-from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, Replay
+from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, PowerCutReplay
 from shardkv.tools.testkit.check_crashes.side_effects import CROSS_FOLDER_RENAME_HINT
 from shardkv.tools.testkit.check_crashes.source_lines import start_marking_source_lines
 from shardkv.tools.testkit.check_crashes.strace_parser import (
@@ -38,7 +38,7 @@ from shardkv.tools.testkit.check_crashes.strace_parser import (
     READY_MARK,
     RETURNED_MARK,
     SOURCE_LINE_MARK,
-    CheckFileAccessParser,
+    FilesReadByCheckParser,
     TraceParser,
     open_files_mark,
 )
@@ -73,7 +73,7 @@ class RecordedRun:
 
     label: str
     start: StateAfterFault
-    end: Replay
+    end: PowerCutReplay
     values: list[object]
     injector: Injector | None
     changed: list[int] = field(default_factory=list)
@@ -154,7 +154,7 @@ class CrashTest:
             random.setstate(self._random)  # a fork reseeds `random`
             if self.setup:
                 call(self.runner, self.setup)
-                times = {} if injector and injector.fault else read_times(self.forks.folder)
+                times = {} if injector and injector.fault else read_access_and_change_times(self.forks.folder)
             changed = self._inherited.changed(self._inherited.initial_fingerprints)
             arguments = (
                 [partial(_acknowledge, handle.mark)]
@@ -210,7 +210,7 @@ class CrashTest:
             raise refusal_error(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         if run.times:
             ready = next(at for at, step in enumerate(run.parser.steps) if step.action == ProgramOutputMark(READY_MARK))
-            tree = Replay(run.parser, AcknowledgedProgress(), set()).advance_to(ready).tree()
+            tree = PowerCutReplay(run.parser, AcknowledgedProgress(), set()).advance_to(ready).tree()
             self.real_trees.append({name: one._replace(times_ns=run.times.get(name)) for name, one in tree.items()})
         self.real_trees.append(read_tree(self.forks.folder))
         if bool(run.values) != (self._arguments == 2):
@@ -252,7 +252,7 @@ class CrashTest:
                 "the modes of files during the action, because something unrecorded, such as an ACL, has set one"
             )
             run.parser.forget_modes()
-            run.end = Replay(run.parser, start.promised, set()).advance_to(len(run.parser.steps))
+            run.end = PowerCutReplay(run.parser, start.promised, set()).advance_to(len(run.parser.steps))
         return run
 
     def rerun(self, run: RecordedRun, injector: Injector, *, names_lines: bool) -> RecordedRun:
@@ -275,7 +275,7 @@ class CrashTest:
         ]
         values = [*start.values, *(literal_eval(text[1:]) for text in marks if text[0] == ACKNOWLEDGED_MARK)]
         run = RecordedRun(
-            who, start, Replay(parser, start.promised, set()).advance_to(len(parser.steps)), values, injector
+            who, start, PowerCutReplay(parser, start.promised, set()).advance_to(len(parser.steps)), values, injector
         )
         if not isinstance(result, ForkFailure):
             run.changed, raised, gaps, run.times, run.limit_remarks = result
@@ -337,7 +337,7 @@ class CrashTest:
         if self._has_looked or self._checks > MAX_TRACED_CHECKS:
             result = self.forks.run(check)
         else:
-            result, parser = self._run_traced(lambda _: check(), state.tree, CheckFileAccessParser, "the check")
+            result, parser = self._run_traced(lambda _: check(), state.tree, FilesReadByCheckParser, "the check")
             self._has_looked, self._opened = parser.has_looked, parser.opened
         if isinstance(result, ForkFailure):
             if result.ends_test:

@@ -19,7 +19,7 @@ from types import ModuleType
 from typing import NamedTuple
 
 from shardkv.tools.testkit.check_crashes.functions import refusal_error
-from shardkv.tools.testkit.powercut.disk import SOCKET_LINK_TARGET, make_link
+from shardkv.tools.testkit.powercut.disk import SOCKET_LINK_TARGET, make_symlink_or_socket_file
 from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
 
 _TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
@@ -209,7 +209,7 @@ def read_tree(folder: Path) -> Tree:
     return tree
 
 
-def read_times(folder: Path) -> dict[str, tuple[int, int]]:
+def read_access_and_change_times(folder: Path) -> dict[str, tuple[int, int]]:
     """Return the access and change time of each file in `folder`, by relative path. No file is opened, because closing
     it would release the process's locks on it."""
     found = {}
@@ -239,7 +239,7 @@ def _write_entries(folder: Path, tree: Tree, *real: Tree) -> None:
         if content is None:
             path.mkdir()
         elif isinstance(content, str):
-            make_link(path, content)
+            make_symlink_or_socket_file(path, content)
         elif first.setdefault(inode, path) is path:
             path.write_bytes(content)
         else:

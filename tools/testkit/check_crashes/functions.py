@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import sniffio
 import trio
 
-from shardkv.tools.common.scheduler import check_private_names
+from shardkv.tools.common.scheduler import require_trio_private_names
 from shardkv.tools.testkit.check_crashes.side_effects import explain_harness_caused_error
 from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_failure
@@ -112,7 +112,7 @@ def _runs_a_job_of_trio(top: FrameType) -> bool:
 def forget_event_loops() -> None:
     """Clear the asyncio and Trio state that a fork inherits from an async test, whose loop and threads do not run in
     the fork."""
-    check_private_names(
+    require_trio_private_names(
         "_run.GLOBAL_RUN_CONTEXT", "_thread_cache.THREAD_CACHE._idle_workers", "_thread_cache.WorkerThread._handle_job"
     )
     core: Any = sys.modules["trio._core"]

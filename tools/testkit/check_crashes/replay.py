@@ -71,7 +71,7 @@ def _is_sync_or_ack(step: tape.Step) -> bool:
     return isinstance(step.action, tape.Sync) or (isinstance(step.action, tape.Write) and step.action.synced)
 
 
-class Replay:
+class PowerCutReplay:
     """The modelled disk after the first `cut` steps of a recording.
 
     `promised` is what the program has acknowledged so far. Descriptions of the cases that the model does not try are
@@ -93,7 +93,7 @@ class Replay:
         self._remarks: list[str] = []
         self._first_half_of_rename: list[tuple[int, str, int | None]] = []
 
-    def advance_to(self, cut: int) -> Replay:
+    def advance_to(self, cut: int) -> PowerCutReplay:
         """Apply the steps up to, but not including, the index `cut`, and return self. A replay cannot go backwards."""
         for step in self.parser.steps[self.cut : cut]:
             self._apply_step(step)
@@ -257,7 +257,7 @@ class Replay:
         return self._log.lost, [*self.calls(), "      -- power cut --"]
 
 
-class KillReplay(Replay):
+class KillReplay(PowerCutReplay):
     """A replay that builds the files as a kill leaves them: no finished call is lost, but the next write may be
     partial.
 

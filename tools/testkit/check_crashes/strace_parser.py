@@ -84,7 +84,7 @@ def _umask() -> int:
         return int(file.read(4096).partition(b"\nUmask:")[2].split()[0], 8)
 
 
-def _mode(call: Syscall) -> int:
+def _permission_mode_of_call(call: Syscall) -> int:
     """Return the permission mode that a system call passes: the last argument that strace prints in octal, or 0o666.
     The crash test later compares the result with the real file."""
     found = re.findall(r"\b0[0-7]{2,}\b", call.arguments.rpartition('"')[2])
@@ -216,20 +216,20 @@ class TraceParser(_RecordingBuilder):
         return self._create_at(path, False, os.fsdecode(call.strings()[0]))
 
     def _on_umask(self, call: Syscall) -> None:
-        self._process.umask = _mode(call)
+        self._process.umask = _permission_mode_of_call(call)
 
     def _on_open(self, call: Syscall) -> list[Action]:
         actions = super()._on_open(call)
         is_new = any(isinstance(one, NewNode) for one in actions)
-        return _with_mode(actions, _mode(call) & ~self._process.umask) if is_new else actions
+        return _with_mode(actions, _permission_mode_of_call(call) & ~self._process.umask) if is_new else actions
 
     def _on_mkdir(self, call: Syscall) -> list[Action]:
-        return _with_mode(super()._on_mkdir(call), _mode(call) & ~self._process.umask)
+        return _with_mode(super()._on_mkdir(call), _permission_mode_of_call(call) & ~self._process.umask)
 
     def _on_chmod(self, call: Syscall) -> list[Action]:
         path = f"/proc/self/fd/{call.descriptor()}" if call.name == "fchmod" else self._path(call)
         node = self._paths.get(path) or self._file_of_fd_path(path).node
-        return [Chmod(node, _mode(call))] if node and node not in self.targets else []
+        return [Chmod(node, _permission_mode_of_call(call))] if node and node not in self.targets else []
 
     def forget_modes(self) -> None:
         """Remove all permission modes from the recording. This is needed when something that the trace does not show
@@ -283,7 +283,7 @@ class TraceParser(_RecordingBuilder):
     _on_writev = _on_sendto = _on_sendmsg = _on_write
 
 
-class CheckFileAccessParser(TraceParser):
+class FilesReadByCheckParser(TraceParser):
     """A trace parser that finds out which files the user's check looks at.
 
     No faults are injected into a check, so it may make calls that the disk model does not support.

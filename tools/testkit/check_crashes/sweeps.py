@@ -20,11 +20,11 @@ from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
 from shardkv.tools.testkit.check_crashes.forks import CAUSE_TIMEOUT
 from shardkv.tools.testkit.check_crashes.functions import ForkFailure, refusal_error
 from shardkv.tools.testkit.check_crashes.injector import FileCall, FileCallFault, Injector, calls_affected_by
-from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, KillReplay, Replay, crash_points
+from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, KillReplay, PowerCutReplay, crash_points
 from shardkv.tools.testkit.check_crashes.side_effects import CHILD_KILLED_HINT
-from shardkv.tools.testkit.world.sweeps.sweep import RUNS_AFTER_FAILURE
+from shardkv.tools.testkit.world.sweeps.sweep import STATES_TO_TRY_AFTER_FAILURE
 
-RUNS_PER_RECOVERY = 10
+RUN_BUDGET_PER_SWEPT_RECOVERY = 10
 SWALLOWED_ERROR_HINT = (
     "The action raised nothing, so `returned` is true. If the program returns its errors, raise them in the action, "
     "or use `acknowledge`."
@@ -90,7 +90,10 @@ class BaseSweep(ABC):
         if not test.recover or self.failures:
             return
         first, *others = range(len(self._passed))
-        chosen = [first, *sorted(random.Random(0).sample(others, min(len(others), test.runs // RUNS_PER_RECOVERY)))]
+        chosen = [
+            first,
+            *sorted(random.Random(0).sample(others, min(len(others), test.runs // RUN_BUDGET_PER_SWEPT_RECOVERY))),
+        ]
         self._sweep_recoveries(chosen, test.runs)
 
     def _sweep_recoveries(self, chosen: Sequence[int], runs: int) -> None:
@@ -151,7 +154,7 @@ class BaseSweep(ABC):
 class PowerCutSweep(BaseSweep):
     """A sweep of the states that a power cut can leave, built from one recording."""
 
-    replay: type[Replay] = Replay
+    replay: type[PowerCutReplay] = PowerCutReplay
 
     def _rebuild_state(self, run: RecordedRun, cut: int, loss: Any) -> tuple[StateAfterFault, list[str]]:
         replay = self.replay(run.parser, run.start.promised, set()).advance_to(cut)
@@ -193,7 +196,7 @@ class PowerCutSweep(BaseSweep):
                     self._progress.count_run(has_failed=failure is not None)
                     if failure:
                         if not self.failures:  # a smaller state may fail, too
-                            runs, left = min(runs, 2 * RUNS_AFTER_FAILURE), RUNS_AFTER_FAILURE
+                            runs, left = min(runs, 2 * STATES_TO_TRY_AFTER_FAILURE), STATES_TO_TRY_AFTER_FAILURE
                         lost, calls = replay.explain(loss)
                         self._record_failure(
                             FailedState((lost, cut), failure, [*earlier, *calls, *_side_effect_notes(run)], tree)
@@ -250,7 +253,7 @@ class InterruptOrDiskFullSweep(BaseSweep):
             line = self._planned_line(run, faulted_run, fault)
             if failure:
                 if not self.failures:
-                    runs = min(runs, RUNS_AFTER_FAILURE)
+                    runs = min(runs, STATES_TO_TRY_AFTER_FAILURE)
                 failed = FailedState(
                     (0, self._count), failure, [*earlier, *_format_calls(faulted_run, line)], state.tree
                 )
@@ -351,7 +354,9 @@ class InterruptSweep(InterruptOrDiskFullSweep):
         until = self._count + left_for_recoveries
         if self.test.recover and not self.failures:
             new_states = range(known_states, len(self._passed))
-            self._sweep_recoveries(new_states[: left_for_recoveries // RUNS_PER_RECOVERY], left_for_recoveries)
+            self._sweep_recoveries(
+                new_states[: left_for_recoveries // RUN_BUDGET_PER_SWEPT_RECOVERY], left_for_recoveries
+            )
         for recovery, earlier in self._writing_recoveries:
             self._sweep_writes(recovery, 0 if self.failures else until - self._count, earlier)
 
@@ -361,7 +366,7 @@ class InterruptSweep(InterruptOrDiskFullSweep):
         self._remarks.update(run.limit_remarks)
         in_turns = sorted(run.injector.write_points, key=lambda point: point.turn)
         faults = [FileCallFault(self.kind, 0, point=point) for point in in_turns]
-        self._try_each(run, faults, min(runs, RUNS_AFTER_FAILURE) if self.failures else runs, earlier)
+        self._try_each(run, faults, min(runs, STATES_TO_TRY_AFTER_FAILURE) if self.failures else runs, earlier)
 
 
 def _side_effect_notes(run: RecordedRun) -> list[str]:
@@ -388,7 +393,7 @@ def _format_calls(run: RecordedRun, line: str) -> list[str]:
     assert run.injector and run.injector.fault and run.injector.faulted_call
     call, steps, positions = run.injector.faulted_call, run.parser.steps, run.parser.positions
     cut = next((at for at, step in enumerate(steps) if positions.get(step.call, 0) >= call.position), len(steps))
-    replay = Replay(run.parser, run.start.promised, set()).advance_to(cut)
+    replay = PowerCutReplay(run.parser, run.start.promised, set()).advance_to(cut)
     replay.add_remark(
         f"-- {run.injector.fault.describe(call)}, at {_source_line_of(run, call) or line or 'an unknown line'} --"
     )

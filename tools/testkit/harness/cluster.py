@@ -41,7 +41,7 @@ from shardkv.tools.testkit.harness.crash_points import (
     REACH_CRASH_POINT_TIMEOUT_S,
     CrashTrap,
     crash_point_descriptions,
-    format_sweep_reason,
+    format_crashed_by_sweep_reason,
 )
 from shardkv.tools.testkit.harness.damage import (
     RecordChooser,
@@ -171,7 +171,7 @@ class Cluster(ABC):
         # Peers that a sweep has crashed come back by themselves.
         down, by_a_sweep = (
             self._down(),
-            {*map(format_sweep_reason, crash_point_descriptions())},
+            {*map(format_crashed_by_sweep_reason, crash_point_descriptions())},
         )
         peers = [name for name in self.addresses(gid) if down.get(name) not in by_a_sweep]
         if faults := ["another churn runs"] if self._churns else self._active_faults(peers):

@@ -32,7 +32,7 @@ def format_crash_reason(point: str) -> str:
     return f"it crashed at {point}, as the test asked"
 
 
-def format_sweep_reason(point: str) -> str:
+def format_crashed_by_sweep_reason(point: str) -> str:
     """Return the sentence by which a report explains that a peer is down because a sweep crashed it at `point`."""
     return f"the sweep crashed it at {point}"
 

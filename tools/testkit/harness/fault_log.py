@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
-from shardkv.tools.inspect.cluster.scenario_record import EXIT_ORDERED, KnownExit
+from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, KnownExit
 from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
 
 T = TypeVar("T")
@@ -93,7 +93,7 @@ class FaultLog:
     def record_kill(self, peers: Iterable[str], why: str) -> None:
         """Record that the fault in the log's latest line takes `peers` down, for the reason `why`."""
         self.kills += (
-            KnownExit(self.lines.times_ms[-1], peer, why, EXIT_ORDERED, self.lines.sources[-1]) for peer in peers
+            KnownExit(self.lines.times_ms[-1], peer, why, EXIT_BY_TEST_STEP, self.lines.sources[-1]) for peer in peers
         )
 
     def report_mistakes(self, mistakes: Iterable[str]) -> None:

@@ -44,7 +44,7 @@ from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
 from shardkv.tools.cluster.remote.peer_calls import POLLING_STATUS_TIMEOUT_S, network, peer_statuses
-from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, fatal_failpoint
+from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, failpoint_that_ended_peer
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
@@ -68,7 +68,7 @@ from shardkv.tools.testkit.harness.kept_connections import connections_to, keepi
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record
-from shardkv.tools.testkit.harness.snapshots import CompactFunction, open_compact_function, snapshot_processes
+from shardkv.tools.testkit.harness.snapshots import CompactFunction, open_compact_function, snapshot_real_peers
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.harness.watchdog import KILL_TIMEOUT_S, Watchdog, kill_peers, peers_in
 from shardkv.wire.protocol import Method
@@ -138,7 +138,7 @@ class ProcessCluster(Cluster):
         return await trio.to_thread.run_sync(read_stored_config, self.folder / name, manifest.cluster, manifest.shards)
 
     async def _snapshot(self, gid: int, limit_s: float, left_out: Sequence[str]) -> None:
-        await snapshot_processes(self._local, gid, limit_s, left_out)
+        await snapshot_real_peers(self._local, gid, limit_s, left_out)
 
     def _compacting(self, gid: int) -> AbstractAsyncContextManager[CompactFunction]:
         return open_compact_function(self._local)
@@ -278,7 +278,7 @@ class ProcessCluster(Cluster):
         return self.controller_client()
 
     async def _start(self, name: str, limit_s: float) -> None:
-        if self._traps and fatal_failpoint(process := self._local.process(name)):
+        if self._traps and failpoint_that_ended_peer(process := self._local.process(name)):
             await process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)  # it has logged its failpoint, but may still be dying
         async with self._starting(name):
             await self._local.start(name, limit_s, fork=True)
@@ -388,7 +388,7 @@ class ProcessCluster(Cluster):
 
     def _down(self) -> dict[str, str]:
         def why(process: PeerProcess) -> str:
-            if point := fatal_failpoint(process):
+            if point := failpoint_that_ended_peer(process):
                 return format_crash_reason(point)
             return self._ended_by_test.get((process.name, process.log_start)) or process.last_words()
 

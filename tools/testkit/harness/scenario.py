@@ -14,7 +14,7 @@ from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.tools.inspect.cluster.scenario_record import (
     EXIT_AT_CRASH_POINT,
     EXIT_BY_ERROR,
-    EXIT_ORDERED,
+    EXIT_BY_TEST_STEP,
     EXIT_UNEXPLAINED,
     MAX_TIMESTAMP_MS,
     FailedCheck,
@@ -59,13 +59,13 @@ def add_calls_and_exits_to_record(
         )
     for (peer, difference), time_ms in audit.failures.items() if audit else ():
         checks.append(FailedCheck(time_ms, peer, f"fails its audit: {difference}"))
-    wipes = [step for step in steps if _call_and_peer(step.text)[0] == "wipe"]
+    wipes = [step for step in steps if _parse_call_and_peer(step.text)[0] == "wipe"]
     return replace(
         record,
         steps=steps,
         exits=[*faults.kills, *map(_classify_peer_exit, exits)],
         wipes=[
-            KnownExit(round(step.time_ms), _call_and_peer(step.text)[1], "loses its disk", EXIT_ORDERED)
+            KnownExit(round(step.time_ms), _parse_call_and_peer(step.text)[1], "loses its disk", EXIT_BY_TEST_STEP)
             for step in wipes
         ],
         checks=checks,
@@ -105,7 +105,7 @@ def _classify_peer_exit(end: PeerExit) -> KnownExit:
     )
 
 
-def _call_and_peer(line: str) -> tuple[str, str]:
+def _parse_call_and_peer(line: str) -> tuple[str, str]:
     if line.startswith(_LONG_LOGS_LINE_PREFIX):
         return _LONG_LOGS_LINE_PREFIX, ""
     call, peer, *_ = *line.split(), "", ""
@@ -114,8 +114,8 @@ def _call_and_peer(line: str) -> tuple[str, str]:
 
 def _step_ends_fault(step: Step, fault: Step) -> bool:
     """Return whether a step ends an earlier fault."""
-    call, target = _call_and_peer(step.text)
-    fault_call, peer = _call_and_peer(fault.text)
+    call, target = _parse_call_and_peer(step.text)
+    fault_call, peer = _parse_call_and_peer(fault.text)
     if fault_call not in _FAULTS_ENDED_BY_CALL.get(call, ()):
         return False
     if call == "crash_group":
@@ -131,7 +131,7 @@ def _annotate_steps(calls: Sequence[Step], cleanup: int) -> list[Step]:
     steps[cleanup:] = [replace(step, is_cleanup=True) for step in steps[cleanup:]]
     lasting: list[int] = []
     for position, step in enumerate(steps[:cleanup]):
-        call, _ = _call_and_peer(step.text)
+        call, _ = _parse_call_and_peer(step.text)
         for earlier in [earlier for earlier in lasting if _step_ends_fault(step, steps[earlier])]:
             steps[earlier] = replace(steps[earlier], until_ms=step.time_ms)
             lasting.remove(earlier)

@@ -55,7 +55,7 @@ async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Co
     )
 
 
-async def snapshot_processes(
+async def snapshot_real_peers(
     cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_TIMEOUT_S, left_out: Sequence[str] = ()
 ) -> None:
     """Make the real processes of group `gid` write a snapshot and compact their logs, and wait until they have. Peers

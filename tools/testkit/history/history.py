@@ -252,7 +252,7 @@ def check_depth(value: Any) -> None:
     raise BadHistory(TOO_DEEP_MESSAGE)
 
 
-def to_line(op: Op) -> str:
+def op_to_json_line(op: Op) -> str:
     """Write an operation as a line of the file format."""
     row: dict[str, Any] = {"client": op.client, "op": op.op}
     _set_bytes_field(row, "key", op.key)

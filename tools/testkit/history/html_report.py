@@ -67,7 +67,7 @@ def render_history(history: Sequence[Op], verdict: Verdict, title: str = "histor
     cards = []
     for number, key in enumerate(shown):
         # The first key is the chart, and has its operations listed below. Each further one is a tab.
-        lanes = key_lanes(history, key)
+        lanes = timeline_for_key(history, key)
         tab = f"Key {format_value(key.key)}" if number else "Operations"
         blocks += [
             replace(lanes, timed=not number, tab=tab),
@@ -129,7 +129,7 @@ def operation_span(op: Op, end: float, wrong: str = "", number: int | None = Non
     return Span(kind, op.start, end if op.end == FOREVER else op.end, shortened(text), shortened(label))
 
 
-def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
+def timeline_for_key(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     """Return the timeline for one key: a lane for each client, below a lane with the key's values in the longest order
     found."""
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)

@@ -39,7 +39,7 @@ from shardkv.tools.testkit.history.search import (
     Search,
     SearchFrame,
     SearchNode,
-    increment_count,
+    with_class_count_incremented,
 )
 from shardkv.tools.testkit.history.search import Verdict as Verdict
 
@@ -98,7 +98,7 @@ def _why_ignored(op: Op, model: Model) -> str:
     if type(model) is VersionedModel:  # a subclass may read other fields
         if op.op == "get":
             return _why_get_ignored(op)
-        return "" if op.op in KV_OP_NAMES else _why_not_a_put(op)
+        return "" if op.op in KV_OP_NAMES else _why_not_treatable_as_put(op)
     return _why_other_model_ignores(op, model)
 
 
@@ -141,7 +141,7 @@ def _why_get_ignored(op: Op) -> str:
     return ""
 
 
-def _why_not_a_put(op: Op) -> str:
+def _why_not_treatable_as_put(op: Op) -> str:
     """Return why `op`, whose name is not get, put or delete, cannot be treated as a put. Return "" if it can."""
     if op.value is None:
         return f"{op.op!r} counts as a put, but has no value to write: use get, put and delete, or another model"
@@ -456,7 +456,9 @@ class VersionedSearch(Search):
             after = apply_write(state, op, self.jumps)
             # Unless the search is `lazy`, `wanted` may be incomplete, so each possible operation is tried.
             if after is not IMPOSSIBLE and (not self.lazy or wanted.is_helped_by(state, op)):
-                options.append((op, (low, bits, increment_count(counts, number), self._mask_unread_value(after))))
+                options.append(
+                    (op, (low, bits, with_class_count_incremented(counts, number), self._mask_unread_value(after)))
+                )
         return options
 
     def _applicable_classes(self, state: State) -> list[int]:

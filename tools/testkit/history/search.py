@@ -454,7 +454,7 @@ class Search:
                 continue
             after = self.model._apply_unknown(state, ops[count])
             if after is not IMPOSSIBLE and after != state:
-                options.append((ops[count], (low, bits, increment_count(counts, number), after)))
+                options.append((ops[count], (low, bits, with_class_count_incremented(counts, number), after)))
         return options
 
     def next_known_ops(self, low: int, bits: int) -> tuple[list[int], float]:
@@ -504,7 +504,7 @@ class Search:
         return KeyVerdict(self.model, self.key, word, len(self.known), steps, tuple(path), tuple(stuck))
 
 
-def increment_count(counts: tuple[int, ...], number: int) -> tuple[int, ...]:
+def with_class_count_incremented(counts: tuple[int, ...], number: int) -> tuple[int, ...]:
     """Return `counts` with one more operation of class `number`."""
     return (*counts[:number], counts[number] + 1, *counts[number + 1 :])
 

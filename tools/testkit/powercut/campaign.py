@@ -235,7 +235,7 @@ def _is_barrier(step: Step) -> bool:
     return step.moment is END and isinstance(step.action, Sync | Write) and _is_crash_point(step)
 
 
-def exhaustive_cuts(recording: Recording, most: int) -> dict[int, int]:
+def cuts_covering_all_crash_states(recording: Recording, most: int) -> dict[int, int]:
     """Return the cuts that together cover every possible crash state, each with its number of states.
 
     The result is empty if there are more than `most` states in total. A write only adds to the possible states, so it
@@ -432,7 +432,7 @@ def run_campaign(
     recording = recorded.recording
     covered, promise_cuts = _scan_recording(recorded)
     plan = prioritize_states(recording, seed, promise_cuts)
-    every = exhaustive_cuts(recording, states)
+    every = cuts_covering_all_crash_states(recording, states)
     rest = [CrashStateId(cut, "every", number) for cut, count in every.items() for number in range(count)]
     report = CampaignReport(recorded.target, seed, len(recording.steps), _count_by_kind(plan + rest), covered=covered)
     seen: set[tuple[str, str]] = set()

@@ -1,5 +1,5 @@
-"""The disk model: what a power cut can leave of the data that a program has written. Only `Tree` and `make_link` do
-I/O.
+"""The disk model: what a power cut can leave of the data that a program has written. Only `Tree` and
+`make_symlink_or_socket_file` do I/O.
 
 A `Recording` is what a program did to the files in one folder, as a list of steps. A system call has two steps. `BEGIN`
 is when the program made the call. From then on, a power cut may leave the write, or some of its sectors, on the disk.
@@ -274,14 +274,14 @@ class Tree:
                 (folder / path).mkdir()
                 continue
             if isinstance(file, str):
-                make_link(folder / path, file)
+                make_symlink_or_socket_file(folder / path, file)
                 continue
             with (folder / path).open("wb") as stream:
                 stream.write(file.data)
                 stream.truncate(file.size_bytes)
 
 
-def make_link(path: Path, target: str) -> None:
+def make_symlink_or_socket_file(path: Path, target: str) -> None:
     """Create a symbolic link to `target` at `path`. If the target is the marker `SOCKET_LINK_TARGET`, create the file
     of a Unix socket on which nobody listens."""
     if target == SOCKET_LINK_TARGET:

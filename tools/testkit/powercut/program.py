@@ -60,7 +60,7 @@ class OutputTracker:
         return {"lines printed": self._text.count("\n")}
 
 
-class CommandCheck:
+class ExternalCommandChecker:
     """A `StateChecker` that runs a command in the folder. Exit code 0 means that the files are right. Otherwise the
     last line that the command wrote says what is wrong."""
 
@@ -115,8 +115,10 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
             *_describe_unrecorded_changes(recording, root),
             *_describe_recreated_folders(folder, root),
         )
-        recorded = RecordedProgram(program[0], seed, recording, OutputTracker, partial(CommandCheck, check), gaps)
-        _check_without_cut(recorded, Path(working) / "whole" / root.name)
+        recorded = RecordedProgram(
+            program[0], seed, recording, OutputTracker, partial(ExternalCommandChecker, check), gaps
+        )
+        _check_without_power_cut(recorded, Path(working) / "whole" / root.name)
         return recorded
 
 
@@ -167,7 +169,7 @@ def _describe_unrecorded_changes(recording: Recording, root: Path) -> tuple[str,
     return tuple(f"the changes of {name!r}, which ends up otherwise than the recording says" for name in wrong)
 
 
-def _check_without_cut(recorded: RecordedProgram, root: Path) -> None:
+def _check_without_power_cut(recorded: RecordedProgram, root: Path) -> None:
     disk, tracker = Disk(), recorded.make_tracker()
     for step in recorded.recording.steps:
         disk.apply_step(step)

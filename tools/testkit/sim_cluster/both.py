@@ -32,7 +32,7 @@ from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record
 from shardkv.tools.testkit.harness.timeline import format_test_timeline
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedHalf
+    from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedFixtureCluster
     from shardkv.tools.testkit.world import World
 
 
@@ -61,7 +61,7 @@ class ClusterFactory:
         """The wall time at which the test left its `async with` block, or 0 before that."""
         self._exits: list[PeerExit] = []
         """The peer exits that the test did not ask for, as of the end of the block."""
-        self._simulated_half: SimulatedHalf | None = None
+        self._simulated_half: SimulatedFixtureCluster | None = None
 
     def __call__(
         self,
@@ -132,9 +132,11 @@ class ClusterFactory:
     @asynccontextmanager
     async def _run_simulated_cluster(self, world: World, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
-        from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedHalf
+        from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedFixtureCluster
 
-        cluster = self._cluster = self._simulated_half = SimulatedHalf(world, layout, self._faults, self._folder)
+        cluster = self._cluster = self._simulated_half = SimulatedFixtureCluster(
+            world, layout, self._faults, self._folder
+        )
         async with cluster._started():
             yield cluster
 

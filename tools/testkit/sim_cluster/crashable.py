@@ -35,7 +35,12 @@ from shardkv.tools.testkit.harness.progress import Progress
 from shardkv.tools.testkit.harness.snapshots import CompactFunction, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
 from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, kill, watching_points
-from shardkv.tools.testkit.sim_cluster.directories import DiskCopies, cluster_id, open_copies, write_copies
+from shardkv.tools.testkit.sim_cluster.directories import (
+    DiskCopies,
+    cluster_id,
+    open_copies,
+    write_directories_or_disk_error,
+)
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
@@ -233,7 +238,7 @@ class SimClusterFaultsBase(Cluster):
         try:
             await trio.lowlevel.checkpoint()
             with unpatched(), TemporaryDirectory() as folder:
-                write_copies([self._group(0)], Path(folder))
+                write_directories_or_disk_error([self._group(0)], Path(folder))
                 return read_stored_config(Path(folder, name), cluster_id(self._world), self._shards)
         except DiskError as error:
             raise ClusterError(f"{name} has no configuration that can be read: {error}") from error

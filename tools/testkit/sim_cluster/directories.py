@@ -76,7 +76,7 @@ def _copy_records(disk: MemoryDisk, txn: Any) -> None:
                 txn._txn.put(key, table.records[key], db=txn._db(name))
 
 
-def write_copies(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
+def write_directories_or_disk_error(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
     """Call `write_directories`, but raise `DiskError` instead of `StoreError`, as tests expect."""
     try:
         return write_directories(groups, folder)
@@ -104,7 +104,9 @@ class DiskCopies:
                 self._folder = Path(mkdtemp(prefix="shardkv-disks-"))
                 atexit.register(shutil.rmtree, self._folder, ignore_errors=True)
             folder = Path(mkdtemp(prefix="copy-", dir=self._folder))
-            self._fingerprints |= {place: _file_fingerprints(place) for place in write_copies(groups, folder)}
+            self._fingerprints |= {
+                place: _file_fingerprints(place) for place in write_directories_or_disk_error(groups, folder)
+            }
             if whole:
                 head = f'# Copies of simulated disks: they can be read, not started.\ncluster = "{self._id.hex()}"\n'
                 (folder / MANIFEST_FILE).write_text(

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.store.engine import EngineFenced, StoreError, WriteTxn
-from shardkv.store.failpoints import UNNAMED_WRITE_STEP, DurableStep
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP, DurableStepFailpoints
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.store.writer import SPACE_POLL_S
 
@@ -42,7 +42,7 @@ class DiskConditions:
     """Whether `submit_inline` commits without a delay, except for stalls."""
 
 
-_WriteJob = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStep]
+_WriteJob = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStepFailpoints]
 COMMITS_RESERVED_ON_FULL_DISK = 8
 """How many commits of a simulated reserve are held back for votes and for work already in progress."""
 
@@ -116,7 +116,7 @@ class SimWriter:
         return self._running and self._ends - trio.current_time() > 0.5
 
     def submit(
-        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
+        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit`."""
         if self._fenced:
@@ -134,7 +134,7 @@ class SimWriter:
             self._start_next_job()
 
     def submit_inline(
-        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
+        self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit_inline`."""
         conditions = self.conditions

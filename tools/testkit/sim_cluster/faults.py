@@ -90,7 +90,7 @@ async def _degrade_disk(
 
 
 @asynccontextmanager
-async def _force_snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
+async def _isolate_until_snapshot_needed(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
     nodes = [alive.node for number, alive in group.peers.items() if number != peer]
     before = [node.limits for node in nodes]
     for node in nodes:
@@ -124,7 +124,7 @@ FAULTS: dict[str, GroupFault] = {
     "disk-slow": partial(_degrade_disk, stall=0.5),
     "disk-errors": partial(_degrade_disk, error=0.3),
     "disk-lost": _lose_disk,
-    "snapshot": _force_snapshot,
+    "snapshot": _isolate_until_snapshot_needed,
     **{name: make_link_cut_fault(cut) for name, cut in CUTS.items()},
 }
 """All kinds of fault, by name. `docs/reference/faults.md` says what each of them does."""
@@ -154,10 +154,10 @@ async def inject_faults(
         return
     kinds = resolve_fault_kinds(kinds, FAULTS)
     groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
-    await inject(groups, seconds, FAULTS, kinds, every_s, lasts_s)
+    await inject_from_fault_table(groups, seconds, FAULTS, kinds, every_s, lasts_s)
 
 
-async def inject(
+async def inject_from_fault_table(
     groups: Sequence[SimGroup],
     seconds: float,
     faults: Mapping[str, GroupFault],

@@ -26,7 +26,7 @@ from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
 from shardkv.tools.testkit.world import World
 
 
-class SimulatedHalf(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
+class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
     """The cluster of `shardkv_both` in its simulated run, on hosts of `world`. Copies of its disks go into `folder`."""
 
     def __init__(self, world: World, layout: Layout, faults: FaultLog, folder: Path) -> None:

@@ -57,7 +57,7 @@ from shardkv.raftlog.types import HIGHEST_LEVEL, MAX_VOTERS, InitialState, LogId
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cluster.cut_file import DiskFaults
-from shardkv.tools.common.cuts import Hosts
+from shardkv.tools.common.cuts import HostsAroundPeer
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_STOPPED
 from shardkv.tools.testkit.sim_cluster.client import CommandServer, GroupClient
 from shardkv.tools.testkit.sim_cluster.disk import SimWriter
@@ -220,9 +220,9 @@ class SimGroup:
     def _address_of(self, peer: int) -> str | None:
         return self._world.net._address(self.names[peer]) if peer in self.names else None
 
-    def _hosts(self, peer: int = 0) -> Hosts:
+    def _hosts(self, peer: int = 0) -> HostsAroundPeer:
         """Return the hosts of the network, arranged for drawing a network cut around `peer`."""
-        return Hosts(*self._world.net._host_and_client_names(), tuple(self.names.values()), self.names[peer])
+        return HostsAroundPeer(*self._world.net._host_and_client_names(), tuple(self.names.values()), self.names[peer])
 
     def start(self, *peers: int) -> None:
         """Start these peers from their disks, or without arguments all that are down. A new peer gets new disks."""

@@ -86,7 +86,7 @@ def _read_log_progress(log: MemoryDisk) -> LogProgress:
         return LogProgress.read(txn)
 
 
-def _copy_with_free_space(engine: Engine) -> MemoryEngine:
+def _copy_to_disk_with_free_space(engine: Engine) -> MemoryEngine:
     """Copy a database to a disk that is not full."""
     assert isinstance(engine, MemoryEngine)
     disk = engine.disk.copy()
@@ -132,7 +132,7 @@ class SimHardware(Hardware):
         # Remove the failpoint observers, or a trap or a sweep would mistake this trial for a real start of the peer.
         observers, FAILPOINT_OBSERVERS[:] = FAILPOINT_OBSERVERS[:], []
         try:
-            return recover(_copy_with_free_space(log), _copy_with_free_space(state), self.wall_ms())
+            return recover(_copy_to_disk_with_free_space(log), _copy_to_disk_with_free_space(state), self.wall_ms())
         finally:
             FAILPOINT_OBSERVERS[:] = observers
 

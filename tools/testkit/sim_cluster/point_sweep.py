@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from shardkv.tools.testkit.harness.crash_points import format_sweep_reason
+from shardkv.tools.testkit.harness.crash_points import format_crashed_by_sweep_reason
 from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_all_points
 from shardkv.tools.testkit.sim_cluster.group import CLUSTER_READY_CALLBACKS, SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
@@ -114,7 +114,7 @@ class PointSweepRun:
             world.note(line := f"the sweep: {self.crash.describe()}")
             world._faults.lines.append(line)
             victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
-            why = format_sweep_reason(point)
+            why = format_crashed_by_sweep_reason(point)
             self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]
             world._after_crash(self._down_s, lambda: self._restart(group))
             kill_all(group, victims, why)

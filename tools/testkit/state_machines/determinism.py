@@ -75,7 +75,7 @@ def _check_with_missed_commands(
     snapshot."""
     __tracebackhide__ = True
     rule = "a snapshot replaces the tables under a running object, so it must not rely on a copy of them in attributes"
-    for executors in _executor_plans_missing_commands(commands):
+    for executors in _plans_that_skip_commands(commands):
         try:
             outcomes = execute_commands(machine, commands, executors)
         except AssertionError as error:
@@ -83,7 +83,7 @@ def _check_with_missed_commands(
         _check_same_outcomes(commands, once[: len(executors)], outcomes, "after a snapshot", rule)
 
 
-def _executor_plans_missing_commands(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
+def _plans_that_skip_commands(commands: Sequence[bytes]) -> Iterator[Sequence[Hashable]]:
     """Yield the `executors` of each run in which objects miss commands; see `execute_commands`."""
     # A stale cache needs one command to fill it, one to be missed, and one to show it.
     if len(commands) < 3:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from shardkv.tools.common.cuts import CLIENTS_CUT, CUTS, Cut, Hosts
+from shardkv.tools.common.cuts import CLIENTS_CUT, CUTS, Cut, HostsAroundPeer
 from shardkv.tools.testkit.world.files.crash_points import POINT_AFTER_SEND
 from shardkv.tools.testkit.world.net.connection_faults import can_break_at_a_packet
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
@@ -120,7 +120,7 @@ def _slow_network(world: World, name: str, rng: Random) -> Callable[[], None]:
     return _degrade_network(world, f"takes up to {longest_s:.2f} s", latency_s=(0.0, longest_s))
 
 
-def _disk_fault(world: World, name: str, what: str, owner: object, **state: Any) -> Callable[[], None]:
+def _start_disk_fault(world: World, name: str, what: str, owner: object, **state: Any) -> Callable[[], None]:
     vars(owner).update(state)
     world.note(f"the disk of {name} {what}")
 
@@ -132,18 +132,20 @@ def _disk_fault(world: World, name: str, what: str, owner: object, **state: Any)
 
 
 def _slow_disk(world: World, name: str, rng: Random) -> Callable[[], None]:
-    return _disk_fault(world, name, "is slow", world.net.hosts[name]._system.latency, slow=True)
+    return _start_disk_fault(world, name, "is slow", world.net.hosts[name]._system.latency, slow=True)
 
 
 def _disk_full(world: World, name: str, rng: Random) -> Callable[[], None]:
     room_bytes = rng.choice((0, int(2 ** rng.uniform(0, 14))))
     what = f"has only {room_bytes} bytes left" if room_bytes else "is full"
-    return _disk_fault(world, name, what, world.net.hosts[name]._files.disk, room_bytes=room_bytes)
+    return _start_disk_fault(world, name, what, world.net.hosts[name]._files.disk, room_bytes=room_bytes)
 
 
 def _disk_error(world: World, name: str, rng: Random) -> Callable[[], None]:
     what = rng.choice(("writes", "syncs", "writes and syncs"))
-    return _disk_fault(world, name, f"fails half of all {what}", world.net.hosts[name]._files.disk, errors=(what, rng))
+    return _start_disk_fault(
+        world, name, f"fails half of all {what}", world.net.hosts[name]._files.disk, errors=(what, rng)
+    )
 
 
 def _partition(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
@@ -155,7 +157,7 @@ def _partition(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], N
         found = [host.name for host in ports if host.has_connected and not host.has_listened]
         servers = [host.name for host in ports if host.has_listened]
         clients, group = (found, servers) if found and servers else (clients, group)
-    links = cut.draw(Hosts(everybody, clients, group, name), rng)
+    links = cut.draw(HostsAroundPeer(everybody, clients, group, name), rng)
     return partial(world.net.mend, world.net.cut(links))
 
 

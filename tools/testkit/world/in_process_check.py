@@ -24,7 +24,7 @@ from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO_HINT
 from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, active, unpatched
 from shardkv.tools.testkit.world.base.module_state import ModuleState
 from shardkv.tools.testkit.world.base.user_code import first_user_line, is_stdlib_or_tool
-from shardkv.tools.testkit.world.files.cache_detection import MemorySnapshot, ReadLog
+from shardkv.tools.testkit.world.files.cache_detection import ReachableObjectsSnapshot, ReadLog
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
 from shardkv.tools.testkit.world.host import Host
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_interruption, is_timeout
@@ -242,7 +242,7 @@ class _CrashTest:
         run.paused = run.owns_last_cut = True
         modules = host._system.fidelity_warnings.modules
         modules.is_on = not self.is_large
-        before = None if run.cuts else MemorySnapshot(self.check)
+        before = None if run.cuts else ReachableObjectsSnapshot(self.check)
         if self.setup is not None:
             await host.run(_call, self.setup)
             host._files.disk.sync_all()
@@ -264,7 +264,7 @@ class _CrashTest:
             _advance_mtimes(host.folder)
         await self._check(host, run, before)
 
-    async def _check(self, host: Host, run: SweepRun, before: MemorySnapshot | None) -> None:
+    async def _check(self, host: Host, run: SweepRun, before: ReachableObjectsSnapshot | None) -> None:
         __tracebackhide__ = True
         arguments = [self.returned] if takes_returned_flag(self.check) else []
         result, read_log = None, ReadLog()
@@ -273,7 +273,11 @@ class _CrashTest:
             self.first_read_log = read_log
         self._clear_caches()
         try:
-            noting = nullcontext() if before is None else read_log.trace_loaders(before, MemorySnapshot(self.check))
+            noting = (
+                nullcontext()
+                if before is None
+                else read_log.trace_loaders(before, ReachableObjectsSnapshot(self.check))
+            )
             with raising_subtests(failed_subtests := list[BaseException]()), noting:
                 result = await host.run(_call, self.check, *arguments)
             if failed_subtests:  # the check has caught what a real subtest would never have raised

@@ -251,8 +251,8 @@ def test_replay_counts_the_long_replies_once(tmp_path: Path, monkeypatch: pytest
     get = p.encode_command(p.Transact((), (p.GetStep(b"k"),)))
     reads = encode_operations([Operation(client, 1, 0, 0, get) for client in range(1, 50)])
     entries = [command(2, 2, p.Put(b"k", bytes(2000))), Entry(LogId(2, 3), EntryKind.COMMAND, reads, NOON_MS)]
-    counts, count = [], sessions._long_replies
-    monkeypatch.setattr(sessions, "_long_replies", lambda *arguments: counts.append(1) or count(*arguments))
+    counts, count = [], sessions._scan_long_reply_sizes
+    monkeypatch.setattr(sessions, "_scan_long_reply_sizes", lambda *arguments: counts.append(1) or count(*arguments))
     with (
         open_peer(PeerBuilder(0, entries, 3, gid=0).write(tmp_path)) as opened,
         open_replayed_state(opened, ReplayTarget("3")) as (_, row),

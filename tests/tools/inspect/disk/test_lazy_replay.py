@@ -33,7 +33,11 @@ def skipping(peer: Path, key: bytes) -> list[dict]:
 
 def full(peer: Path, key: bytes) -> list[dict]:
     with pytest.raises(StopIteration) as end:
-        next(key_operations._history(peer, key, None, SHARDS, False, None, False, skips=False, one_shard=False))
+        next(
+            key_operations._try_key_history_once(
+                peer, key, None, SHARDS, False, None, False, skips=False, one_shard=False
+            )
+        )
     return end.value.value
 
 
@@ -114,7 +118,7 @@ BUGS = [  # the story, the arguments of `LoggingGroup.write`, a function, a part
     (expires_on_time, COMPLETE, _KeyTracker.may_concern, "self.key in entry.data", "False"),
     (expires_on_time, COMPLETE, _KeyTracker.may_concern, ">= self.due_ms", "> self.due_ms"),
     (expires_on_time, COMPLETE, _KeyTracker.replay_entry, "self.track_expiry(player)", "pass"),
-    (expires_on_time, AFTER_A_SNAPSHOT, key_operations._history, "subject.track_expiry(step)", "pass"),
+    (expires_on_time, AFTER_A_SNAPSHOT, key_operations._try_key_history_once, "subject.track_expiry(step)", "pass"),
     (expires_while_the_clock_is_behind, COMPLETE, _KeyTracker.track_expiry, "due_ms > player.time_ms", "True"),
     (comes_back_with_a_later_time, COMPLETE, _KeyTracker.track_expiry, "player.record(self.shard).ahead_ms", "0"),
     (comes_back_with_a_later_time, COMPLETE, _KeyTracker.may_concern, "not _has_only_client_commands(entry)", "False"),

@@ -15,7 +15,7 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.disk.peer_directory import open_log
-from shardkv.tools.inspect.disk.token_names import token_name
+from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.releases.stored import call
@@ -27,7 +27,9 @@ def written(directory):
     """Each command, with who has sent it."""
     with open_log(directory) as peer, peer.log.read() as txn:
         entries = [entry for entry in read_entries(txn) if entry.kind is EntryKind.COMMAND]
-    return [(op.command, token_name(op.token, directory)) for one in entries for op in decode_operations(one.data)]
+    return [
+        (op.command, author_display_name(op.token, directory)) for one in entries for op in decode_operations(one.data)
+    ]
 
 
 def by_redis(port, token, keys):
@@ -90,12 +92,12 @@ def test_a_name_that_a_caller_has_not_proved_is_not_stored(tmp_path):
         group = cluster.group(1)
         return decode_operations(logged_commands(group.peers[await group.wait_leader()])[-1][1])[0].token
 
-    assert token_name(simulate(main), tmp_path) == "a caller without a token"
+    assert author_display_name(simulate(main), tmp_path) == "a caller without a token"
 
 
 def test_a_withdrawn_token_is_named_by_an_earlier_list_or_by_its_id(tmp_path):
     grant = Grant("shop", bytes(32), Role.WRITE, 0)
     token = token_id(grant.verifier)
-    assert token_name(token, tmp_path) == f"a token with the id {token.hex()}"
-    assert token_name(token, tmp_path, {token.hex(): grant.name}) == "token shop"
-    assert token_name(None, tmp_path, {token.hex(): grant.name}) == "unknown"
+    assert author_display_name(token, tmp_path) == f"a token with the id {token.hex()}"
+    assert author_display_name(token, tmp_path, {token.hex(): grant.name}) == "token shop"
+    assert author_display_name(None, tmp_path, {token.hex(): grant.name}) == "unknown"

@@ -144,10 +144,10 @@ def test_a_last_frame_whose_length_is_too_large_counts_if_its_checksum_is_right(
 def test_corruption_is_told_from_a_write_in_progress():
     good, files = past_format.frame(past_format.FrameKind.ROWS, b"some rows") * 3, MemoryFiles()
     files.files = {size: bytearray(good[:size]) for size in range(len(good) + 1)}
-    assert not list(past_format.corrupt_files(files))
+    assert not list(past_format.find_corrupt_file_numbers(files))
     places = [at for at in range(len(good)) if at % (len(good) // 3) not in range(2, 6)]  # not the lengths
     files.files = {at: bytearray(good[:at] + bytes([good[at] ^ 4]) + good[at + 1 :]) for at in places}
-    assert list(past_format.corrupt_files(files)) == places
+    assert list(past_format.find_corrupt_file_numbers(files)) == places
 
 
 @pytest.mark.slow

@@ -171,7 +171,7 @@ def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others
     PeerBuilder(0, entries[:3], 4, gid=0).write(tmp_path)
     second = PeerBuilder(1, entries[:2], 3, gid=0).write(tmp_path)
 
-    def read_and_go_on(*args: Any, read: Any = key_in_cluster.peer_history) -> Any:
+    def read_and_go_on(*args: Any, read: Any = key_in_cluster.key_history_on_peer) -> Any:
         found = read(*args)
         shutil.rmtree(second)
         PeerBuilder(1, entries, 6, gid=0, compact=entries[base - 2].id).write(tmp_path)
@@ -180,7 +180,7 @@ def test_a_peer_that_goes_on_during_the_command_names_its_gap_only_if_the_others
             write_applied(txn, entries[-1].id, MEMBERS, b"")
         return found
 
-    monkeypatch.setattr(key_in_cluster, "peer_history", read_and_go_on)
+    monkeypatch.setattr(key_in_cluster, "key_history_on_peer", read_and_go_on)
     rows, end = told(tmp_path, "k")
     assert (len(rows), [limit.partition(",")[0] for limit in end["limits"]]) == (1, gaps)
 
@@ -221,12 +221,12 @@ def test_a_gap_is_named_also_if_the_newest_peer_does_not_answer(tmp_path: Path, 
     PeerBuilder(1, entries[:5], 6, gid=0, compact=entries[4].id).write(tmp_path)
     newest = PeerBuilder(2, entries, 8, gid=0, compact=entries[-1].id).write(tmp_path)
 
-    def read_the_others(peer: Any, *args: Any, read: Any = key_in_cluster.peer_history) -> Any:
+    def read_the_others(peer: Any, *args: Any, read: Any = key_in_cluster.key_history_on_peer) -> Any:
         if peer.place == newest:
             raise key_in_cluster.Unreadable(newest, "no answer", 3)
         return read(peer, *args)
 
-    monkeypatch.setattr(key_in_cluster, "peer_history", read_the_others)
+    monkeypatch.setattr(key_in_cluster, "key_history_on_peer", read_the_others)
     assert "server-0-1: entries 1..6 are compacted" in run("history", tmp_path, "k")[1]
 
 

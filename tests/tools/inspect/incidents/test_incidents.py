@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.raftlog.journal_lines import (
-    LAST_HEARTBEAT,
+    LAST_HEARTBEAT_SENT_LINE,
     LEADERLESS,
     NO_MAJORITY_HEARD,
     PAUSED_LINE_PREFIX,
@@ -19,7 +19,7 @@ from shardkv.raftlog.journal_lines import (
 from shardkv.raftlog.types import Membership
 from shardkv.tools.cli.inspect import verdict_commands
 from shardkv.tools.common.failure import fail
-from shardkv.tools.demos.stories import write_story
+from shardkv.tools.demos.stories import simulate_story_to_disks
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import classify_disks
@@ -30,7 +30,7 @@ from shardkv.tools.inspect.incidents import unusual_writes
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.report import verdict_page
 from shardkv.tools.inspect.report.timeline_page import page
-from shardkv.tools.inspect.report.verdict_page import Report, traces_of
+from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
@@ -48,7 +48,7 @@ def _no_processes():
 
 def titles(folder):
     verdict = judge([folder])
-    incidents = Report(verdict, traces_of(verdict)).verdict.incidents
+    incidents = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
     # These writes have no session, so several requests may be of several clients.
     return [one.title.replace("One or more clients", "One client") for one in incidents]
 
@@ -85,7 +85,7 @@ def test_the_page_is_written_although_the_output_is_closed_and_the_verdict_altho
 
     folder = write_group(tmp_path / "disks")
     with monkeypatch.context() as patch:
-        patch.setattr(verdict_commands, "write_page", lambda file, html: fail("it cannot be written", 2))
+        patch.setattr(verdict_commands, "write_html_page", lambda file, html: fail("it cannot be written", 2))
         code, out, complaint = run(folder, "--html", tmp_path / "page.html")
     assert code == 2 and "Read 1 peer" in out and "cannot be written" in complaint
     monkeypatch.setattr(verdict_commands, "verdict_lines", closed_pipe)
@@ -192,7 +192,7 @@ def test_only_writes_that_destroy_much_and_stand_out_are_incidents(tmp_path, nam
 def test_a_wipe_of_two_nested_prefixes_that_passes_for_a_queue_gets_a_line(tmp_path):
     def limits(folder, writes):
         verdict = judge([write_group(folder, writes)])
-        return Report(verdict, traces_of(verdict)).limits
+        return VerdictWithMassWrites(verdict, traces_of(verdict)).limits
 
     wipe = [
         *every(1, 6, lambda n: load(range(n, 600, 6), b"app/user/"), 10),
@@ -244,7 +244,7 @@ def test_a_long_burst_of_steady_deletes_is_replayed_unless_a_sample_is_a_queue(t
         [] if is_queue else every(1, 50, lambda n: load(keys(n)), 10)
     )
     verdict = judge([write_group(tmp_path, writes)])
-    report = Report(verdict, traces_of(verdict))
+    report = VerdictWithMassWrites(verdict, traces_of(verdict))
     if is_queue:
         assert not report.verdict.incidents and sum(replayed_ms) < 15_000
         (limit,) = report.limits
@@ -265,7 +265,7 @@ BACK = [
 ASKS = [*FOLLOWS, journal_record(10_000, PEER_UNREACHABLE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
 WINS = [journal_record(30_000, "leader", 3, 1), journal_record(31_000, "stop", 3)]
 WINS_AGAIN = [journal_record(30_000, "leader", 3, 1, 2), BACK[2]]
-LAST_HEARD = journal_record(10_000, LAST_HEARTBEAT.format(NOON_MS + 9500), 2, 0)
+LAST_HEARD = journal_record(10_000, LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 9500), 2, 0)
 JOURNALS = {
     "two are killed": (
         [LEADS + BACK, ASKS + WINS, FOLLOWS + BACK],
@@ -294,7 +294,7 @@ JOURNALS = {
     ),
     "only a follower's disk": ([[*ASKS, journal_record(30_000, "follow", 3, 1)]], None),
     "a new leader notes the old one's heartbeat": (
-        [[*LEADS, journal_record(5, LAST_HEARTBEAT.format(1), 1, 2), *BACK], FOLLOWS + WINS],
+        [[*LEADS, journal_record(5, LAST_HEARTBEAT_SENT_LINE.format(1), 1, 2), *BACK], FOLLOWS + WINS],
         None,
     ),
     "a hand-over to a fast clock": (
@@ -389,7 +389,9 @@ def test_the_crash_of_a_whole_group_is_shown_once_and_json_also_has_the_joint_en
     assert outage["peers"] == joint["peers"] == ["server-1-0", "server-1-1", "server-1-2"]
     assert run(folder)[1].count("incident  ") == len(others) + 1
     verdict = judge([folder])
-    assert [card.title for card in Report(verdict, traces_of(verdict)).page().incidents][-1] == outage["title"]
+    assert [card.title for card in VerdictWithMassWrites(verdict, traces_of(verdict)).page().incidents][-1] == outage[
+        "title"
+    ]
 
 
 def test_shard_groups_rank_before_the_controllers_and_then_proven_outages_before_the_others():
@@ -424,14 +426,14 @@ def test_peers_of_two_groups_ended_together_if_they_were_missed_together(tmp_pat
     [("full-disk", "no-space"), ("partitioned-leader", "lost-contact"), ("killed-in-a-move", "not-served")],
 )
 def test_a_story_with_fine_disks_has_its_incident_first(tmp_path, story, kind):
-    write_story(story, tmp_path / story)
+    simulate_story_to_disks(story, tmp_path / story)
     verdict = judge([tmp_path / story])
     assert (verdict.result, [one.kind for one in verdict.incidents]) == ("fine", [kind, "ended-together"])
 
 
 @pytest.mark.medium
 def test_the_undo_command_never_names_an_address(tmp_path, monkeypatch):
-    monkeypatch.setattr(verdict_page, "_command_paths", lambda places: [Path("127.0.0.1:1")])
+    monkeypatch.setattr(verdict_page, "_paths_for_suggested_commands", lambda places: [Path("127.0.0.1:1")])
     verdict = judge([outage_and_delete(tmp_path / "disks")])
-    _, mass = Report(verdict, traces_of(verdict)).verdict.incidents
+    _, mass = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
     assert mass.undo.startswith("shardkv inspect undo DIR delete-")

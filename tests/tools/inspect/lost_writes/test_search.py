@@ -28,7 +28,7 @@ from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, read_peer_summary
 from shardkv.tools.inspect.lost_writes.database import SegmentDatabase
 from shardkv.tools.inspect.lost_writes.search import _LostWriteSearch
-from shardkv.tools.recovery.copies import TargetCluster, newer_copy_warnings, open_sources
+from shardkv.tools.recovery.copies import ClusterBeingRecovered, newer_copy_warnings, open_sources
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -136,7 +136,7 @@ class Accident:
         file = self.folder.with_suffix(".backup")
         with file.open("w+b") as stream:
             await ClusterBackup(self.cluster.client()._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
-        return open_sources(self.stack, [file], TargetCluster(b"id", SHARDS, [gid]), lambda: 1)
+        return open_sources(self.stack, [file], ClusterBeingRecovered(b"id", SHARDS, [gid]), lambda: 1)
 
     async def accepted_loss(self, returns: bool = False) -> None:
         async with trio.open_nursery() as nursery:
@@ -477,7 +477,7 @@ def lost(*words) -> tuple[int, str]:
 
 @pytest.fixture(scope="module")
 def forked(tmp_path_factory) -> Path:
-    stories.write_story("lost-vote", folder := tmp_path_factory.mktemp("forked") / "cluster")
+    stories.simulate_story_to_disks("lost-vote", folder := tmp_path_factory.mktemp("forked") / "cluster")
     return folder
 
 
@@ -499,7 +499,7 @@ def test_after_a_fork_both_sides_are_shown(forked, tmp_path):
 
 @pytest.mark.medium
 def test_writes_that_were_never_committed_are_not_lost_and_damage_is_not_none(tmp_path):
-    stories.write_story("partitioned-leader", folder := tmp_path / "cluster")
+    stories.simulate_story_to_disks("partitioned-leader", folder := tmp_path / "cluster")
     assert lost(folder) == (0, "These disks hold no committed write that the cluster has lost.\n")
     (folder / "server-1-0" / "log" / "data.mdb").write_bytes(b"no database")
     code, text = lost(folder)
@@ -517,7 +517,7 @@ def test_a_recovery_is_warned_of_and_named_and_no_byte_of_a_key_reaches_the_term
     history = CliRunner().invoke(inspect, ["history", str(folder), KEYS[0].decode()]).output
     assert "in the recovery of group 1: shards 0, 2 from server-1-0 up to entry" in history
 
-    cluster = TargetCluster(bytes.fromhex(read_peer_summary(given).cluster), SHARDS, [1])
+    cluster = ClusterBeingRecovered(bytes.fromhex(read_peer_summary(given).cluster), SHARDS, [1])
 
     def warnings(path: Path, beside: Path) -> list[str]:
         with ExitStack() as stack:

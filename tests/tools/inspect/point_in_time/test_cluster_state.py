@@ -62,7 +62,7 @@ def test_random_moments_equal_the_model_in_many_seeds(seed):
 
 
 def test_the_model_notices_a_shard_that_is_lost_between_two_clocks(monkeypatch):
-    monkeypatch.setattr(shard_owners, "_copy_in_transit", lambda deleted, source, target: deleted)
+    monkeypatch.setattr(shard_owners, "_find_shard_copy_in_transit", lambda deleted, source, target: deleted)
     with pytest.raises(AssertionError, match="Write"):
         check_seed(3)
 

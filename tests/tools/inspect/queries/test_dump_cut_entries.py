@@ -10,7 +10,7 @@ from shardkv.peer.cut_entries import save_cut_entries
 from shardkv.raftlog.storage import index_key, read_entries
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.recovery.copies import TargetCluster, newer_copy_warnings
+from shardkv.tools.recovery.copies import ClusterBeingRecovered, newer_copy_warnings
 from shardkv.tools.recovery.disk_backup import back_up_disks
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
@@ -65,7 +65,8 @@ def test_an_answer_about_the_peer_names_the_file(file, verb):
 def test_a_recovery_names_the_file_of_a_lost_group_also_if_its_directory_is_not_given(file, tmp_path):
     def warnings(given, lost):
         return [
-            str(file) in text for text in newer_copy_warnings(given, tmp_path, TargetCluster(CLUSTER, 12, lost), {})
+            str(file) in text
+            for text in newer_copy_warnings(given, tmp_path, ClusterBeingRecovered(CLUSTER, 12, lost), {})
         ]
 
     assert (warnings([file.parent], [1]), warnings([], [1]), warnings([], [2])) == ([True], [True], [])

@@ -19,7 +19,7 @@ from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.disk.entry_json import cbor_diagnostic, redacted
+from shardkv.tools.inspect.disk.entry_json import cbor_diagnostic, salted_hash_and_length
 from shardkv.tools.inspect.queries.dump_log import ENTRIES_PER_BLOCK
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.wire.protocol import Delete, Freeze, Put, encode_command
@@ -171,7 +171,7 @@ def test_redacted_keys_can_be_told_apart_and_nothing_else(peer: Path) -> None:
                 assert seen.setdefault(b[field], a[field]) == a[field]
     assert len(set(seen.values())) == len(seen)
     assert "color" not in run(peer, "--redact") and rows(peer, "--redact") != hidden, "each time another salt"
-    assert redacted(b"a", "00") != redacted(b"a", "01")
+    assert salted_hash_and_length(b"a", "00") != salted_hash_and_length(b"a", "01")
     for other in (["--hex"], ["--raw"], ["--format", "diag"]):
         assert CliRunner().invoke(inspect, ["log", str(peer), "--redact", *other]).exit_code == 2
 

@@ -17,8 +17,8 @@ from shardkv import disks
 from shardkv.raftlog.journal_lines import (
     CAUGHT_UP,
     DROPPED_ENTRIES,
-    LAST_HEARTBEAT,
     LAST_HEARTBEAT_ANSWER,
+    LAST_HEARTBEAT_SENT_LINE,
     PEER_UNREACHABLE,
 )
 from shardkv.raftlog.types import LogId
@@ -172,9 +172,9 @@ def first_crash(folder: Path, *journals: list) -> disks.Event:
 @pytest.mark.parametrize(
     ("lines", "since_ms", "likely_ms"),
     [
-        ([LAST_HEARTBEAT.format(NOON_MS + 59_500), PEER_UNREACHABLE], 59_500, NOON_MS + 60_000),
-        ([LAST_HEARTBEAT.format(NOON_MS + 7000)], 7000, None),
-        ([LAST_HEARTBEAT.format(NOON_MS + 99_000)], 60_000, None),
+        ([LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 59_500), PEER_UNREACHABLE], 59_500, NOON_MS + 60_000),
+        ([LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 7000)], 7000, None),
+        ([LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 99_000)], 60_000, None),
         ([LAST_HEARTBEAT_ANSWER.format(77, NOON_MS + 59_000)], 55_000, None),
         ([], 55_000, None),
     ],

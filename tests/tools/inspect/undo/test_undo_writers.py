@@ -18,7 +18,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.history.write_run_names import RunName
-from shardkv.tools.inspect.history.writers import Writer
+from shardkv.tools.inspect.history.writers import WriteSender
 from tests.releases.stored import call
 from tests.support.campaigns import CAMPAIGN
 from tests.support.redis_port import redis_port
@@ -41,7 +41,7 @@ def in_an_empty_folder(tmp_path, monkeypatch) -> None:
 
 def old_name(name: str) -> RunName:
     """The name that 0.11.0 printed for a run without a session."""
-    return RunName.parse(name)._replace(writer=Writer(0))
+    return RunName.parse(name)._replace(writer=WriteSender(0))
 
 
 def check_each_undo(folder: Path) -> list[bool]:

@@ -27,14 +27,14 @@ from shardkv.errors import NoKey
 from shardkv.places import peer_name
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import BackupReader, Header
-from shardkv.tools.backup.floor import min_config_number_for_changes, version_floor_for_restore
+from shardkv.tools.backup.floor import min_config_num_for_change_counter, version_floor_for_restore
 from shardkv.tools.backup.restore import Installer, announce_restore, first_config, publish_config
 from shardkv.tools.backup.source import FrozenGroupStandIn
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
 from shardkv.tools.cluster.procedures.renewal import INCARNATION_GAP
-from shardkv.tools.recovery.copies import RecoverySource, TargetCluster, open_sources
+from shardkv.tools.recovery.copies import ClusterBeingRecovered, RecoverySource, open_sources
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.simulate.phases.deployment import Deployment, recovery_source_from_peer_disk
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -263,7 +263,7 @@ class _Operator:
         )
         floor = version_floor_for_restore(keys.totals.header.num, keys.totals.changes, self.wall_ms())
         config, controller = (
-            first_config(keys.shards, groups, min_config_number_for_changes(floor)),
+            first_config(keys.shards, groups, min_config_num_for_change_counter(floor)),
             site.cluster._controller().controller,
         )
         await announce_restore(controller, "the backup", groups)
@@ -308,7 +308,7 @@ class _Operator:
             file = self.folder.with_name(f"{self.folder.name}-{next(self.copies)}")
             file.write_bytes(await self.backup())
             await trio.sleep(1.5)  # the controllers keep its time in seconds
-            cluster = TargetCluster(self.cluster_id, self.site.cluster._shards, [group._gid])
+            cluster = ClusterBeingRecovered(self.cluster_id, self.site.cluster._shards, [group._gid])
             return open_sources(self.stack, [file], cluster, self.wall_ms)[0]
         await trio.sleep(REST_S)
         group.crash(peer := self.rng.choice(sorted(group.names)))

@@ -25,8 +25,8 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
-from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
-from shardkv.tools.inspect.checks.peer_findings import no_state
+from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
+from shardkv.tools.inspect.checks.peer_findings import group_without_usable_state
 from shardkv.tools.inspect.cluster.event_log import MAX_ERROR_TEXT_CHARS, read_event_log
 from tests.support.backups import backup_bytes
 from tests.support.cli import call, serve
@@ -327,7 +327,7 @@ def test_an_error_counts_only_until_the_files_change(tmp_path, after_ms, error):
 def test_a_refused_directory_with_a_log_stays_a_source_of_a_recovery():
     one, name = frozenset({1}), "server-1-0"
     now = Situation(local=True, members=one, down=one, on_disk={name: Path(name)}, refused=frozenset({name}))
-    (step,) = unfinished(now)
+    (step,) = pending_operator_steps(now)
     assert f"--from {name}" in step.advice and "--empty" not in step.text and "a backup instead" in step.text
 
 
@@ -372,5 +372,5 @@ def test_a_long_error_is_cut_before_a_command_and_says_so(tmp_path):
 
 
 def test_a_group_without_a_state_gets_a_whole_command():
-    advice = no_state(SimpleNamespace(gid=2, place="group 2"), ["server-2-0"]).advice
+    advice = group_without_usable_state(SimpleNamespace(gid=2, place="group 2"), ["server-2-0"]).advice
     assert "`shardkv recover 2 --from SURVIVOR_OR_BACKUP --dir DIR`" in advice

@@ -13,7 +13,7 @@ import pytest
 
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes.forks import ForkRunner
-from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, Replay
+from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, PowerCutReplay
 from shardkv.tools.testkit.check_crashes.strace_parser import READY_MARK, TraceParser
 from shardkv.tools.testkit.powercut.disk import BEGIN, END, NameChanges, NewNode, ProgramOutputMark, Step, Sync, Write
 from tests.support.pages import ROOT
@@ -66,9 +66,9 @@ def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, lef
     ]
     steps = [Step(call, moment, action) for call, action in enumerate(actions) for moment in (BEGIN, END)]
     steps.append(steps.pop(-3))
-    replay = Replay(SimpleNamespace(steps=steps, lines={}, targets={}), AcknowledgedProgress(), set()).advance_to(
-        len(steps)
-    )
+    replay = PowerCutReplay(
+        SimpleNamespace(steps=steps, lines={}, targets={}), AcknowledgedProgress(), set()
+    ).advance_to(len(steps))
     assert {replay.tree(state).get("f", [None])[0] for state in replay.states()} == left
 
 
@@ -83,7 +83,10 @@ def test_overlapping_appends_get_the_order_that_the_file_has(folder, tmp_path, r
         "1 <... write resumed>) = 1\n"
     )
     (watcher := TraceParser(folder, {}, -1)).read(trace)
-    assert Replay(watcher, AcknowledgedProgress(), set()).advance_to(len(watcher.steps)).tree()["f"].content == real
+    assert (
+        PowerCutReplay(watcher, AcknowledgedProgress(), set()).advance_to(len(watcher.steps)).tree()["f"].content
+        == real
+    )
 
 
 @pytest.mark.system

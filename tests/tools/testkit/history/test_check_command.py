@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.testkit.history.history import FOREVER, KV_OP_NAMES, BadHistory, Op, to_line
+from shardkv.tools.testkit.history.history import FOREVER, KV_OP_NAMES, BadHistory, Op, op_to_json_line
 from shardkv.tools.testkit.history.html_report import render_history
 from shardkv.tools.testkit.history.linearizability import judge
 from tests.support.histories import read_history
@@ -120,7 +120,7 @@ def test_a_line_says_all_of_an_operation(
             result,
             3 if result == "ok" else None,
         )
-        (read,) = read_history([to_line(made)])
+        (read,) = read_history([op_to_json_line(made)])
         assert read == made
 
 
@@ -145,5 +145,5 @@ def test_versions_may_jump_only_if_that_is_told_and_never_back(version, plain, t
         Op("a", "put", b"k", b"two", condition, 2, 3, result, version if result == "ok" else None),
         Op("b", "get", b"k", b"two", None, 4, 5, "ok", version),
     ]
-    text = "".join(to_line(op) + "\n" for op in ops)
+    text = "".join(op_to_json_line(op) + "\n" for op in ops)
     assert (run("-", text=text)[0], run("-", "--jumps", text=text)[0]) == (plain, told)

@@ -9,8 +9,8 @@ from shardkv.tools.testkit.powercut.campaign import (
     CrashStateId,
     RecordedProgram,
     candidate_states,
+    cuts_covering_all_crash_states,
     describe_unmodelled_states,
-    exhaustive_cuts,
     prioritize_states,
     run_campaign,
 )
@@ -174,4 +174,4 @@ def test_a_small_sample_cuts_a_large_append_short_and_the_lengths_are_bounded() 
 
 
 def test_sectors_beyond_the_end_of_a_file_do_not_use_up_the_limit() -> None:
-    assert max(exhaustive_cuts(appending(8).recording(), 1000).values()) == 2**9 - 1
+    assert max(cuts_covering_all_crash_states(appending(8).recording(), 1000).values()) == 2**9 - 1

@@ -119,7 +119,7 @@ def peek_exception(task: Any) -> BaseException:
     return error
 
 
-def executor_settings(executor: Any) -> tuple[int, Callable[[], object]]:
+def max_threads_and_initializer(executor: Any) -> tuple[int, Callable[[], object]]:
     """Return a `ThreadPoolExecutor`'s maximum number of threads, and a function that runs its initializer.
 
     Raises `RuntimeError` if the executor has been shut down.
@@ -142,7 +142,7 @@ def check_internals() -> None:
         ):
             for name in names.split():
                 getattr(owner, name)
-        executor_settings(ThreadPoolExecutor(1))
+        max_threads_and_initializer(ThreadPoolExecutor(1))
         loop = SteppedLoop(selectors.SelectSelector())
         unpack_handle(handle := loop.call_soon(int))
         loop.begin_iteration()

@@ -19,7 +19,7 @@ import trio
 from outcome import acapture
 
 from shardkv.tools.testkit.world.asyncio import internals
-from shardkv.tools.testkit.world.asyncio.patches import USE_HOST_LOOP_HINT, loops, seeded_hash
+from shardkv.tools.testkit.world.asyncio.patches import USE_HOST_LOOP_HINT, all_host_loops, seeded_hash
 from shardkv.tools.testkit.world.asyncio.selector import Selector
 from shardkv.tools.testkit.world.asyncio.threads import SimThreadPool, resolve_future
 from shardkv.tools.testkit.world.base.current import HOST, active, refuse
@@ -91,7 +91,7 @@ class Loop(internals.SteppedLoop):
         self._executor = ThreadPoolExecutor(DEFAULT_POOL_THREADS)
         self._latest_deadlines: tuple[float, dict[float, float]] = -inf, {}
         """The time of the last `call_later`, and for each delay the latest deadline that was assigned at that time."""
-        loops[self] = None
+        all_host_loops[self] = None
 
     # --- for programs: see `asyncio.AbstractEventLoop` ---------------------------------------------------------------
 
@@ -151,7 +151,7 @@ class Loop(internals.SteppedLoop):
         __tracebackhide__ = True
         if not isinstance(executor := executor or self._executor, ThreadPoolExecutor):
             raise refuse(f"a {type(executor).__name__}", "use a ThreadPoolExecutor")
-        settings = internals.executor_settings(executor)
+        settings = internals.max_threads_and_initializer(executor)
         if executor not in self.pools:
             self.pools[executor] = SimThreadPool(*settings, self.start_simulated_thread, self.rng)
         self.pools[executor].submit(partial(func, *args), future := self.create_future())

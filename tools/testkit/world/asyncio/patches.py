@@ -123,7 +123,7 @@ def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real
     real(logger, record)
 
 
-loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
+all_host_loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 """The event loops of all asyncio hosts, oldest first, as a weak ordered set."""
 _real_shutdown = ThreadPoolExecutor.shutdown
 
@@ -135,7 +135,7 @@ def _shutdown_executor(executor: ThreadPoolExecutor, wait: bool = True, *, cance
     """
     __tracebackhide__ = True
     _real_shutdown(executor, wait, cancel_futures=cancel_futures)
-    for loop in [] if active.dying else list(loops):
+    for loop in [] if active.dying else list(all_host_loops):
         host, pool = loop.host, loop.pools.get(executor)
         if pool is not None and host.loop is loop and host_or_none() in (host, host.simulation.test_host):
             if cancel_futures:

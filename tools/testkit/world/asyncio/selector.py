@@ -11,7 +11,7 @@ from typing import Any
 
 from shardkv.tools.testkit.world.base.current import raise_os_error, refuse
 from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD, Socket
-from shardkv.tools.testkit.world.net.waiting import Waitable
+from shardkv.tools.testkit.world.net.waiting import WaitableSocketBase
 
 
 class Selector(SelectSelector):
@@ -24,7 +24,7 @@ class Selector(SelectSelector):
     def __init__(self, sockets: dict[int, Socket], rng: Random, wake: Callable[[], None]) -> None:
         super().__init__()
         self._sockets, self._rng, self._wake = sockets, rng, wake
-        self._watched: dict[int, Waitable] = {}
+        self._watched: dict[int, WaitableSocketBase] = {}
         self._candidates: dict[int, None] = {}
         """The descriptors that may be ready. `select` looks only at these, so idle connections cost nothing."""
         self.timeout_s: float | None = None

@@ -130,7 +130,7 @@ def set_in_class(cls: type, name: str, value: Any) -> None:
 
 
 @contextmanager
-def with_metaclass(cls: type, metaclass: type) -> Iterator[None]:
+def temporary_metaclass(cls: type, metaclass: type) -> Iterator[None]:
     """Give the C class `cls` the metaclass `metaclass` for the duration of the block."""
     field = _type_pointer(cls)
     before, field.value = field.value, id(metaclass)
@@ -168,7 +168,7 @@ class BoundMethodFinder:
         """Yield a list of all such bound methods that currently exist. The block must not create new ones."""
         # Not `[*a, *b]`: that list is made first, so it would contain itself, and keep all young objects alive.
         objects = gc.get_objects(0) + gc.get_objects(1) + [known() for known in self._known]
-        if self._collections != _gc_counts():
+        if self._collections != _gc_collections_so_far():
             objects = gc.get_objects()
         methods = {id(each): each for each in objects if type(each) is BuiltinFunctionType and self._matches(each)}
         del objects
@@ -176,12 +176,12 @@ class BoundMethodFinder:
         try:
             yield list(methods.values())
         finally:
-            self._collections = _gc_counts()
+            self._collections = _gc_collections_so_far()
 
     def _matches(self, method: Any) -> bool:
         owner = method.__self__
         return issubclass(type(owner), type) and method.__name__ in self._names and issubclass(owner, self._base)
 
 
-def _gc_counts() -> list[int]:
+def _gc_collections_so_far() -> list[int]:
     return [generation["collections"] for generation in gc.get_stats()[1:]]

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
+from shardkv.tools.testkit.world.base.user_code import is_in_installed_package, is_stdlib_or_tool
 
 MAX_SEARCHED_OBJECTS = 20_000
 """The maximum number of objects that the search traverses to find the functions that they hold."""
@@ -153,7 +153,7 @@ class ModuleState:
             or is_stdlib_or_tool(module, file or "")
         ):
             return False
-        return not is_installed(file or "") or module.partition(".")[0] in self._packages
+        return not is_in_installed_package(file or "") or module.partition(".")[0] in self._packages
 
     # --- the search
     # ------------------------------------------------------------------------------------------------------

@@ -36,20 +36,20 @@ from shardkv.tools.testkit.world.base.latency import thread_function_name
 from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
 
-HostHandler = Callable[..., Any]
+OnHostReplacement = Callable[..., Any]
 
 REPLACED_FUNCTIONS: dict[int, tuple[Any, Any]] = {}
 """The functions that a world replaces in all modules but the simulator's own. For the id of each real function: that
 function, and its stand-in."""
 
 
-def patch_function(real: Any, part: type = HostCoreState) -> Callable[[HostHandler], HostHandler]:
+def patch_function(real: Any, part: type = HostCoreState) -> Callable[[OnHostReplacement], OnHostReplacement]:
     """Return a decorator that registers a function as the replacement of `real` for programs on a simulated host.
 
     The replacement gets an extra first argument: the calling host's component of the class `part`.
     """
 
-    def decorate(on_host: HostHandler) -> HostHandler:
+    def decorate(on_host: OnHostReplacement) -> OnHostReplacement:
         @functools.wraps(real)
         def stand_in(*args: Any, **kwargs: Any) -> Any:
             __tracebackhide__ = True  # an error in a program should be shown where the program is
@@ -65,7 +65,7 @@ def patch_function(real: Any, part: type = HostCoreState) -> Callable[[HostHandl
 BUILTIN_REDIRECTS: list[BuiltinRedirect] = []
 
 
-def intercept(function: Any, on_host: HostHandler, part: type = HostCoreState) -> None:
+def intercept(function: Any, on_host: OnHostReplacement, part: type = HostCoreState) -> None:
     """Register `on_host` to handle calls of the built-in `function` from a simulated host, through whatever reference
     they are made.
 
@@ -105,14 +105,14 @@ _real_seed = random.Random.seed
 
 
 @functools.wraps(_real_seed)
-def _random_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
+def _patched_random_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
     host = host_or_none()
     if a is None and host is not None:
         a = host.rng.getrandbits(256)
     _real_seed(self, a, version)
 
 
-patch_function(random.seed)(lambda host, a=None, version=2: _random_seed(random._inst, a, version))
+patch_function(random.seed)(lambda host, a=None, version=2: _patched_random_seed(random._inst, a, version))
 
 
 # --- threads and processes
@@ -221,7 +221,7 @@ REPLACED_FUNCTIONS[id(_thread_or_process_starter)] = (
 )
 
 REPLACED_ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
-    (random.Random, "seed", _random_seed),
+    (random.Random, "seed", _patched_random_seed),
     (threading.Thread, "start", refusing_stub(threading.Thread.start, "a real thread", _NO_THREADS_HINT)),
     (subprocess.Popen, "__init__", refusing_stub(subprocess.Popen.__init__, "a real process", NO_PROCESSES_HINT)),
     *((shutil, name, False) for name in vars(shutil) if name.startswith("_USE_CP_")),  # it hides errors of these

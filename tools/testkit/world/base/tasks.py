@@ -69,7 +69,7 @@ def is_running_under(root: trio.lowlevel.Task | None) -> bool:
     return task is root
 
 
-def _sleep_message() -> Any:
+def _trio_suspend_message() -> Any:
     """Return the message that a coroutine yields to Trio in order to sleep until it is rescheduled, ignoring
     cancellation."""
     waits = trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
@@ -94,7 +94,7 @@ def sleep_instead_of_next_step(task: trio.lowlevel.Task, keep: Callable[[Any], N
 
     def turn(next_send: Any) -> Any:
         keep(next_send)
-        return _sleep_message()
+        return _trio_suspend_message()
 
     if not isinstance(task.coro, _DyingCoroutine):
         task._next_send_fn = turn
@@ -124,7 +124,7 @@ class _PausedCoroutine(_CoroutineProxy):
     def send(self, next_send: Any) -> Any:
         """Save the outcome `next_send` that Trio sends to the task, and put the task to sleep without running it."""
         self.asleep, self._missed = True, next_send
-        return _sleep_message()
+        return _trio_suspend_message()
 
     def release(self) -> None:
         """Resume the task: restore its real coroutine, and reschedule it if it has missed a step."""
@@ -189,7 +189,7 @@ class _DyingCoroutine(_CoroutineProxy):
             if any(nursery.child_tasks for nursery in self.task.child_nurseries):
                 return message
             if not _abort_wait(message):
-                return _sleep_message()
+                return _trio_suspend_message()
             succeeded = not hasattr(message, "abort_func")
         raise UnkillableTask(f"{self.task.name} was to end with its host, but it catches BaseException and goes on")
 

@@ -14,7 +14,7 @@ TEST_TOOL_PACKAGES = (__name__.partition(".")[0], "trio", "outcome", "anyio", "p
 """The packages that run a program under test, and are not part of it."""
 
 
-def is_installed(file: str) -> bool:
+def is_in_installed_package(file: str) -> bool:
     """Return whether `file` belongs to a package that pip or the system has installed."""
     return "/site-packages/" in file or "/dist-packages/" in file
 
@@ -24,7 +24,7 @@ def is_stdlib_or_tool(module: str, file: str) -> bool:
     """Return whether the module named `module`, with the source `file`, is in the standard library or in one of
     `TEST_TOOL_PACKAGES`."""
     return module.partition(".")[0] in TEST_TOOL_PACKAGES or (
-        file.startswith(STDLIB_PATH_PREFIXES) and not is_installed(file)
+        file.startswith(STDLIB_PATH_PREFIXES) and not is_in_installed_package(file)
     )
 
 
@@ -60,7 +60,7 @@ def first_user_line(frames: Iterable[tuple[FrameType, int]]) -> SourceLine | Non
     for frame, number in frames:
         code = frame.f_code
         if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", code.co_filename):
-            if not is_installed(code.co_filename):
+            if not is_in_installed_package(code.co_filename):
                 return SourceLine(code, number)
             library = library or SourceLine(code, number)
     return library

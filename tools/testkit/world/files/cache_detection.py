@@ -21,7 +21,12 @@ from typing import Any
 
 from shardkv.tools.testkit.world.base.current import unpatched
 from shardkv.tools.testkit.world.base.module_state import MAX_FINGERPRINT_OBJECTS, SCALAR_TYPES, ModuleState
-from shardkv.tools.testkit.world.base.user_code import TEST_TOOL_PACKAGES, SourceLine, is_installed, is_stdlib_or_tool
+from shardkv.tools.testkit.world.base.user_code import (
+    TEST_TOOL_PACKAGES,
+    SourceLine,
+    is_in_installed_package,
+    is_stdlib_or_tool,
+)
 
 FILE_READING_FUNCTION_NAMES = frozenset(
     {"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"}
@@ -36,7 +41,7 @@ def could_cache_file_contents(*codes: CodeType) -> bool:
     return reads and any(step.opname in STORE_OPCODES for code in codes for step in dis.get_instructions(code))
 
 
-class MemorySnapshot(ModuleState):
+class ReachableObjectsSnapshot(ModuleState):
     """The objects that the user's check can reach at one moment, so that later changes to them can be found.
 
     It keeps only their hashes, so that their files still close when they are dropped.
@@ -79,12 +84,12 @@ class MemorySnapshot(ModuleState):
                 yield id(thing), hash((mark, *(part if type(part) in SCALAR_TYPES else id(part) for part in parts)))
                 yield from ((id(part), 0) for part in parts if type(part) in (str, bytes) and part is not thing)
 
-    def has_changed(self, before: MemorySnapshot, frame: FrameType, result: object) -> bool:
+    def has_changed(self, before: ReachableObjectsSnapshot, frame: FrameType, result: object) -> bool:
         """Return whether the function of `frame`, which is returning `result`, uses an object that was created or
         changed between the snapshot `before` and this one."""
         code = frame.f_code
         named = [frame.f_globals.get(name) for name in code.co_names]
-        if is_installed(code.co_filename) and any(issubclass(type(thing), dict) for thing in named):
+        if is_in_installed_package(code.co_filename) and any(issubclass(type(thing), dict) for thing in named):
             return True  # the variables of a library's modules are in no snapshot
         closures = [function for function in self._functions if function.__code__ is code]
         with unpatched():
@@ -125,7 +130,7 @@ class ReadLog:
         return self.asked - self.opened
 
     @contextmanager
-    def trace_loaders(self, before: MemorySnapshot, now: MemorySnapshot) -> Iterator[None]:
+    def trace_loaders(self, before: ReachableObjectsSnapshot, now: ReachableObjectsSnapshot) -> Iterator[None]:
         """Profile the block to fill `loaders` and `suspects`, unless another profiler is active.
 
         `before` is a snapshot from before `setup`, and `now` is one from before the check.

@@ -169,7 +169,7 @@ class CrashPoints:
             self.note_uncovered_calls("calls in tasks that outlive their host")
             return ""
         self._call_without_point = None
-        return where if run.offer_crash(self._host, where := format_with_line(what), what) else ""
+        return where if run.offer_crash(self._host, where := format_point_with_source_line(what), what) else ""
 
     def cut_power(self, where: str) -> NoReturn:
         """Crash the host for a sweep at the point described by `where`, restart it, and raise `HostDown`."""
@@ -236,7 +236,7 @@ class CrashPoints:
             and tasks.is_running_under(self._host.system.root)
             and pending.rng.random() < pending.chance(what, weight)
         ):
-            self._inject(pending.strike, format_with_line(what))
+            self._inject(pending.strike, format_point_with_source_line(what))
 
     def note_uncovered_calls(self, calls: str) -> None:
         """Tell the active sweep, for its summary, that no crash can be injected at the calls that `calls` describes."""
@@ -269,7 +269,7 @@ class CrashPoints:
             self._latency.after_send()
 
 
-def format_with_line(what: str) -> str:
+def format_point_with_source_line(what: str) -> str:
     """Return the name `what` of a crash point with the program's current source line, as a phrase that begins with a
     space."""
     line = calling_line(sys._getframe(1))

@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.testkit.world.base.cpython_patching import with_metaclass
+from shardkv.tools.testkit.world.base.cpython_patching import temporary_metaclass
 from shardkv.tools.testkit.world.base.current import active, this_host, unpatched
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
 from shardkv.tools.testkit.world.files.host_files import HostFiles, current_host_files_or_none, intercept
@@ -290,5 +290,5 @@ def patch_lmdb() -> Iterator[None]:
     if lmdb is None:
         yield
         return
-    with with_metaclass(lmdb.Environment, _LmdbEnvironmentMeta):
+    with temporary_metaclass(lmdb.Environment, _LmdbEnvironmentMeta):
         yield

@@ -8,7 +8,7 @@ import logging
 from shardkv.tools.testkit.world.base.patches import patch_class_attribute
 from shardkv.tools.testkit.world.files.host_files import current_host_files_or_none
 
-_real_add = logging.Logger.addHandler
+_real_add_handler = logging.Logger.addHandler
 
 
 def _add_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
@@ -16,7 +16,7 @@ def _add_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
     ends."""
     if (host := current_host_files_or_none()) is not None and host.disk is not None:
         host.handles.log_handlers.append((self, hdlr))
-    _real_add(self, hdlr)
+    _real_add_handler(self, hdlr)
 
 
 patch_class_attribute(logging.Logger, "addHandler", _add_handler)

@@ -11,7 +11,7 @@ from typing import Any
 from shardkv.tools.testkit.world.base.current import host_or_none, raise_os_error, refuse
 from shardkv.tools.testkit.world.base.patches import patch_function
 from shardkv.tools.testkit.world.base.system import HostCoreState
-from shardkv.tools.testkit.world.base.time_calls import block_thread
+from shardkv.tools.testkit.world.base.time_calls import sleep_in_simulated_thread
 from shardkv.tools.testkit.world.net.ports import Ports
 from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD
 
@@ -43,7 +43,7 @@ def _wait_or_refuse(
         raise refuse(f"waiting in {what}", f"it would stop all hosts; {WAIT_READABLE_HINT}")
     found = really() if fds else None
     if seconds is not None and not any(found or ()):
-        block_thread(host, f"waiting {seconds:g} s in {what}", seconds, WAIT_READABLE_HINT)
+        sleep_in_simulated_thread(host, f"waiting {seconds:g} s in {what}", seconds, WAIT_READABLE_HINT)
     return found
 
 

@@ -14,7 +14,7 @@ import trio
 
 from shardkv.tools.testkit.world.base.current import host_or_none
 from shardkv.tools.testkit.world.base.patches import (
-    HostHandler,
+    OnHostReplacement,
     intercept,
     patch_class_attribute,
     patch_function,
@@ -103,7 +103,7 @@ def _notify_closing(host: HostCoreState, sock: Any) -> None:
     _real_notify_closing(sock) if found is None else found.waits.wake_for_close()
 
 
-def _patch_fd_call(real: Callable[..., Any], name: str) -> HostHandler:
+def _patch_fd_call(real: Callable[..., Any], name: str) -> OnHostReplacement:
     """Patch `real`, such as `os.read`, to call the socket's method `name` if it is given the descriptor of a simulated
     socket."""
 

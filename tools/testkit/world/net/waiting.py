@@ -1,4 +1,5 @@
-"""`Waitable`, through which tasks and asyncio loops wait for a simulated socket to become readable or writable."""
+"""`WaitableSocketBase`, through which tasks and asyncio loops wait for a simulated socket to become readable or
+writable."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ WILDCARD_ADDRESSES = ("0.0.0.0", "::")
 """The IPv4 and IPv6 wildcard addresses, which stand for all addresses of a host."""
 
 
-class Waitable:
+class WaitableSocketBase:
     """The base class for the kernel's side of a simulated socket, on which one task may wait to read and one to write.
 
     Subclasses define `readable` and `writable`.

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shardkv.tools.testkit.world.base import tasks
-from shardkv.tools.testkit.world.files.crash_points import POINT_AFTER_SEND, format_with_line
+from shardkv.tools.testkit.world.files.crash_points import POINT_AFTER_SEND, format_point_with_source_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
-from shardkv.tools.testkit.world.sweeps.packets import ProcessControl
+from shardkv.tools.testkit.world.sweeps.packets import HostStopProtocol
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
     FILE_CALL_POINT_SERIES,
     POINT_AT_TESTS_OWN_CRASH,
@@ -30,7 +30,7 @@ KILL_IN_CALLBACK_REMARK = "kills at file calls inside callbacks of SQLite, or in
 class FileKillPoints:
     """The `KillSweeper` of one sweep run, which offers the hosts' file calls to `run` as points for a kill."""
 
-    def __init__(self, run: SweepRun, hosts: Mapping[str, ProcessControl]) -> None:
+    def __init__(self, run: SweepRun, hosts: Mapping[str, HostStopProtocol]) -> None:
         self._run, self._hosts = run, hosts
 
     def needs_call_log(self, host: HostFiles) -> bool:
@@ -64,7 +64,7 @@ class FileKillPoints:
         if what == POINT_AFTER_SEND or not run.is_counting_points(series=FILE_CALL_POINT_SERIES):
             return ""
         if not self._can_kill(host) or not run.offer_fault(
-            host.name, where := format_with_line(what), ("kill",), series=FILE_CALL_POINT_SERIES
+            host.name, where := format_point_with_source_line(what), ("kill",), series=FILE_CALL_POINT_SERIES
         ):
             return ""
         run.record_fault(f"{host.name} is killed and restarted{where}; its unsynced changes stay unsynced")

@@ -34,7 +34,7 @@ PACKET_READ_DELAY_S = 0.001
 late."""
 
 
-class ProcessControl(Protocol):
+class HostStopProtocol(Protocol):
     """The methods of `Host` with which a sweep stops its programs."""
 
     _running: bool
@@ -55,7 +55,7 @@ class PacketPoints:
     """The hooks that offer the packets and DNS lookups of one run to the sweep run `run` as points, and inject the
     chosen fault."""
 
-    def __init__(self, run: SweepRun, net: Links, hosts: Mapping[str, ProcessControl], marked: MarkedCalls) -> None:
+    def __init__(self, run: SweepRun, net: Links, hosts: Mapping[str, HostStopProtocol], marked: MarkedCalls) -> None:
         self._run, self._net, self._hosts, self._marked = run, net, hosts, marked
         self._breaks = tuple(kind for kind in connection_faults.BREAK_DESCRIPTIONS if kind in run.kinds)
         self._stops = tuple(kind for kind in KILL_AND_PAUSE_KINDS if kind in run.kinds)
@@ -203,7 +203,7 @@ class PacketPoints:
             )
             self._net._clock.later(PAUSE_DURATION_S, partial(self._end_pause, processes, afterwards))
 
-    def _end_pause(self, processes: ProcessControl, afterwards: Callable[[], None]) -> None:
+    def _end_pause(self, processes: HostStopProtocol, afterwards: Callable[[], None]) -> None:
         self._run.outlasts_pause = not self._run.has_ended
         processes.resume()
         afterwards()

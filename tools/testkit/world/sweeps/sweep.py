@@ -22,7 +22,7 @@ from typing import NamedTuple
 from shardkv.tools.testkit.powercut.rules import TOO_MANY_STATES_REMARK
 from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
-from shardkv.tools.testkit.world.base.user_code import is_installed, is_stdlib_or_tool
+from shardkv.tools.testkit.world.base.user_code import is_in_installed_package, is_stdlib_or_tool
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
 from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskStates
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
@@ -47,7 +47,7 @@ RUNS_PER_POWER_CUT_AFTER_KILL = 20
 
 It is enough for the coarse states of a few unsynced files and names. Most such power cuts have three.
 """
-RUNS_AFTER_FAILURE = 30
+STATES_TO_TRY_AFTER_FAILURE = 30
 """How many more states of a point are tried after one has failed, in search of a simpler failure."""
 MAX_RETRIES_IN_PAUSE = 80
 """The number of connections to a paused host after which further ones are held back. One client that retries once a
@@ -114,7 +114,7 @@ class RunOutcome(NamedTuple):
         name, place = type(error).__name__, ""
         for frame, line in traceback.walk_tb(error.__traceback__):
             file = frame.f_code.co_filename
-            if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", file) and not is_installed(file):
+            if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", file) and not is_in_installed_package(file):
                 place = f"{file}:{line}"
         text = ": ".join([name, *str(error).strip().splitlines()[:1]])
         return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed), place=place)
@@ -359,7 +359,9 @@ class Sweep:
     def _suspected_own_cut(self) -> _PointProgress | None:
         """Return a power cut of the test itself whose next state may show that a reported fault is not needed to fail,
         or None."""
-        if self._runs_for_own_cuts == RUNS_AFTER_FAILURE or not any(cause.run.added_faults for cause in self.causes()):
+        if self._runs_for_own_cuts == STATES_TO_TRY_AFTER_FAILURE or not any(
+            cause.run.added_faults for cause in self.causes()
+        ):
             return None
         return next((point for point in self._stages[0].waiting if point.is_own_cut), None)
 
@@ -370,7 +372,7 @@ class Sweep:
         failure.
         """
         __tracebackhide__ = True
-        until = min(self._runs + RUNS_AFTER_FAILURE, self._run_budget())
+        until = min(self._runs + STATES_TO_TRY_AFTER_FAILURE, self._run_budget())
         for run in (cause.run for cause in self.causes()):
             is_cheap_stop = (
                 len(run.cuts) == 1 and run.cuts[0].loss in KILL_AND_PAUSE_KINDS and run.retries <= MAX_RETRIES_IN_PAUSE
@@ -481,7 +483,7 @@ class Sweep:
             ]
         self._record_outcome(point, this, ending)
         waiting.popleft()
-        if point.next is not None and not 0 < point.failed_at <= len(point.tried) - RUNS_AFTER_FAILURE:
+        if point.next is not None and not 0 < point.failed_at <= len(point.tried) - STATES_TO_TRY_AFTER_FAILURE:
             waiting.append(point)
         self._stopped |= self._failed_points == self.most_failures
         return [this] if has_recovery else []
