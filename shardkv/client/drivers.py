@@ -19,7 +19,8 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection
 from shardkv.raftlog.net.tcp_shared import BorrowedConnectionCall, Peer, SharedConnection, SharedRpcClient
 
 MAX_CALLS_PER_CONNECTION = 512
-"""The most calls that a driver puts on one connection. Further calls go to the client's loop, where they queue."""
+"""The number of calls on one connection from which a driver adds no more. A batch is checked before any of it is sent,
+so it may exceed this number. Further calls go to the client's loop, where they queue."""
 MAX_SOCKET_READS_AFTER_TIMEOUT = 64
 """The most extra reads of a socket before its calls count as late. The caller may have been busy while the replies
 arrived."""

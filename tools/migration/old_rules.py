@@ -184,7 +184,8 @@ class OldMachine:
                 self.shards[int.from_bytes(key)] = _load_and_verify_shard(state, key, payload)
 
     def apply(self, op: Operation) -> None:
-        """Apply an operation. An invalid command has no effect."""
+        """Apply an operation. A command that cannot be decoded, or is not shaped like a put, a delete or a move, is
+        ignored. A malformed move may still reset a shard that is not served, or raise `CodecError`."""
         try:
             command = loads(op.command)
         except CodecError:
