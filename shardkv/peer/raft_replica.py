@@ -489,7 +489,8 @@ class RaftReplica(Replica):
         return answer
 
     async def _form_group(self) -> None:
-        """Let a new peer become a voter (`shardkv.raftlog.membership`)."""
+        """In a newly created group, exchange disk ids with the other founding members until this peer may vote. Return
+        at once if the group has formed already. Raises `DiskWasLost` if the group knows another disk for this peer."""
         try:
             await self._forming.run()
         except DiskWasLost as lost:

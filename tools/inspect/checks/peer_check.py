@@ -194,7 +194,8 @@ def usable_voters(group: ReplicaGroup) -> list[str]:
 
 
 def _needs_snapshot(log: PeerLog) -> bool:
-    """Return whether the peer cannot rebuild its state from its own log, and so needs a snapshot from another peer."""
+    """Return whether the peer's stored state is damaged or behind while the entries that it would need are compacted,
+    so that only another peer's snapshot can help."""
     # The entries up to `base` are compacted, so the log cannot bring an older or unusable state up to date.
     if log.facts.applied is not None:
         return log.facts.applied.index < log.facts.base

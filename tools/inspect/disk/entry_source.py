@@ -87,7 +87,8 @@ class EntrySource:
         return chain(self.compacted(self.high), self.log_entries())
 
     def compacted(self, last: int) -> Iterator[Entry | Gap]:
-        """Yield the entries up to index `last` that are only in the recent past."""
+        """Yield the entries up to the index `last` that were compacted out of the log, but that the peer still keeps in
+        past/ (its *recent past*), and a `Gap` for each unreadable range."""
         return self.forwards(self.low, min(last, self._kept_to) if self._window else 0)
 
     def log_entries(self) -> Iterator[Entry | Gap]:
