@@ -87,7 +87,6 @@ class _Burst:
         self.first_keys: Counter[str] = Counter()
         self.created: Counter[tuple[int, bytes]] = Counter()
         """The number of keys that any client created in this burst's key range, by (time, top prefix)."""
-        self._stored_before: set[str] = set()
         self.removed: Counter[bytes | None] = Counter()
         """The number of keys that this burst removed, by top prefix. None stands for requests that span several
         prefixes."""
@@ -138,23 +137,9 @@ class _Burst:
             prefix = _first_key_segment(write.lowest)
             self.removed[prefix if prefix == _first_key_segment(write.highest) else None] += write.removed
         elif write.created and self.kind == "delete":
-            self._count_created_keys(write)
-
-    def _count_created_keys(self, write: LoggedWrite) -> None:
-        """Credit each prefix with the keys that `write` has created under it.
-
-        The replay tells how many of the stored keys are new, but not which. Too much credit would hide a mass delete,
-        so the keys under other prefixes are assumed to be the new ones, unless they were stored before, as a counter
-        is.
-        """
-        stored = [key for key, _, remains in write.changes[-1] if remains]
-        maybe_new = Counter(_first_key_segment(key) for key in stored if key not in self._stored_before)
-        self._stored_before.update(stored)
-        for prefix, count in Counter(
-            _first_key_segment(key) for key in stored if key.startswith(self.range.hex())
-        ).items():
-            elsewhere = maybe_new.total() - maybe_new[prefix]
-            self.created[write.time_ms, prefix] += max(0, min(count, write.created - elsewhere))
+            for key, _, _ in write.changes[-1][: write.created]:  # the created keys come first
+                if key.startswith(self.range.hex()):
+                    self.created[write.time_ms, _first_key_segment(key)] += 1
 
     def is_queue(self) -> bool:
         """Return whether these deletes look like a queue being consumed: the replay has shown that, prefix by prefix,

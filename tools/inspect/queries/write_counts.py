@@ -61,8 +61,8 @@ def write_counts(
 
     With `values_of`, a list of clients, each row has four more items after `to_key`: the shard, the number of the
     configuration that brought the shard to this group, the operation's position in its entry, and [key, old, whether it
-    exists now] for each changed key. `old` is [version, value, expires_ms by the group's clock or 0], or None if the
-    key was missing or the client is not in `values_of`.
+    exists now] for each changed key, the created ones first. `old` is [version, value, expires_ms by the group's clock
+    or 0], or None if the key was missing or the client is not in `values_of`.
     """
     wanted = bytes.fromhex(prefix)
     watched = None if key is None else bytes.fromhex(key)

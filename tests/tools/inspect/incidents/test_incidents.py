@@ -169,6 +169,10 @@ WRITES = {
         creations_that_also_update(b"job/", lambda n: b"count/jobs") + paced_deletes(b"job/%d"),
         None,
     ),
+    "a queue whose producer updates other keys": (
+        creations_that_also_update(b"job/", lambda n: b"user/%04d" % n) + paced_deletes(b"job/%d"),
+        None,
+    ),
     "a wipe beside an audit log and a counter": (
         creations_that_also_update(b"audit/", lambda n: b"user/count") + paced_deletes(b"user/%04d"),
         "deleted 300",
