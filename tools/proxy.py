@@ -10,7 +10,7 @@ A *host* is a name, either of a peer or of a client. A peer has an address, and 
 pair of hosts there is a port of its own, so the proxy always knows who talks to whom. `join` opens the ports through
 which one host reaches the others. It returns a dictionary from the real addresses to these ports. Give it to a peer as
 `[routes]` in its settings file, and to a client as `TcpRpcClient(routes=...)`. Everything else uses the real addresses.
-`put_cluster_behind_proxy` does all this for a `LocalCluster`.
+`behind_proxy` does all this for a `LocalCluster`.
 
 A *link* leads from one host to another, in one direction. It carries the requests and messages that its source sends,
 and also the source's replies to requests of the other host. Each link has its own `Conditions`. They can change at any
@@ -464,9 +464,7 @@ async def _relay_bytes(there: ProxyLink, back: ProxyLink, near: trio.SocketStrea
 
 
 @asynccontextmanager
-async def put_cluster_behind_proxy(
-    cluster: LocalCluster, layout: Layout, rng: Random | None = None
-) -> AsyncIterator[Proxy]:
+async def behind_proxy(cluster: LocalCluster, layout: Layout, rng: Random | None = None) -> AsyncIterator[Proxy]:
     """Put the peers of a cluster behind a proxy, in which each peer is a host with the peer's name. The cluster is
     created if it is new. Peers that are started inside the block use the proxy. A client needs a name of its own:
 

@@ -251,7 +251,7 @@ class Certificate:
 
 
 def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedCertificate:
-    chain = _context_trusting_ca(cert)  # only to count and list its certificates
+    chain = _client_context_for_ca(cert)  # only to count and list its certificates
     _pem_text(key or cert)  # the errors of OpenSSL do not name the file
     context = _new_context(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # they would be written between our own bytes
@@ -259,7 +259,7 @@ def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedC
         context.load_cert_chain(cert, key, password="")  # without a password, OpenSSL may ask for one at the terminal
     except ssl.SSLError as error:
         raise ValueError(_why_unusable(cert, key or cert, chain.cert_store_stats()["x509"], error)) from error
-    caller = _context_trusting_ca(ca)
+    caller = _client_context_for_ca(ca)
     try:
         own = _certificate_from_trial_handshake(caller, context)
     except ssl.SSLError as error:
@@ -369,7 +369,7 @@ def _new_context(protocol: int) -> ssl.SSLContext:
     return context
 
 
-def _context_trusting_ca(ca: Path | None) -> ssl.SSLContext:
+def _client_context_for_ca(ca: Path | None) -> ssl.SSLContext:
     context = _new_context(ssl.PROTOCOL_TLS_CLIENT)
     if ca is None:
         context.verify_mode = ssl.CERT_NONE  # the proofs of the token cover the certificate
@@ -391,7 +391,7 @@ def _context_trusting_ca(ca: Path | None) -> ssl.SSLContext:
 
 @cache
 def _reloading_ca_context(ca: Path | None) -> _ReloadingFiles[ssl.SSLContext]:
-    return _ReloadingFiles([] if ca is None else [ca], partial(_context_trusting_ca, ca))
+    return _ReloadingFiles([] if ca is None else [ca], partial(_client_context_for_ca, ca))
 
 
 def caller_context(ca: Path | None) -> ssl.SSLContext:

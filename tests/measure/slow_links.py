@@ -33,7 +33,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import members
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
-from shardkv.tools.proxy import PERFECT, Conditions, Proxy, put_cluster_behind_proxy
+from shardkv.tools.proxy import PERFECT, Conditions, Proxy, behind_proxy
 
 SLOW = Conditions(bytes_per_s=250_000)
 DATA_BYTES = 5_000_000
@@ -114,7 +114,7 @@ class Trial:
 
 async def costs(folder: Path, values: str, conditions: Conditions) -> dict[str, Cost]:
     cluster = LocalCluster(folder)
-    async with put_cluster_behind_proxy(cluster, LAYOUT) as proxy:
+    async with behind_proxy(cluster, LAYOUT) as proxy:
         (port,) = free_ports(1, frozenset(int(address.split(":")[1]) for address in cluster.addresses().values()))
         await proxy.add({NEW: f"127.0.0.1:{port}"})
         cluster.routes.update({name: await proxy.join(name) for name in proxy.hosts})

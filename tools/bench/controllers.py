@@ -54,7 +54,7 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network, 
 from shardkv.tools.common.cuts import links_between
 from shardkv.tools.common.page import Bars, Chart, Grid
 from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, put_and_check_demo_keys
-from shardkv.tools.proxy import UNRELIABLE, put_cluster_behind_proxy
+from shardkv.tools.proxy import UNRELIABLE, behind_proxy
 
 STORES_AND_PEER_COUNTS = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))
 KILLED_PEER_CHOICES = ("nobody", "follower", "leader", "rolling")
@@ -255,7 +255,7 @@ async def _cluster_with_clients(
             async with _connect_clients(cluster, {}, case) as found:
                 yield found
             return
-        async with put_cluster_behind_proxy(cluster, layout) as proxy:
+        async with behind_proxy(cluster, layout) as proxy:
             await cluster.up(layout)
             routes = await proxy.join("client")
             proxy.set_all(links_between(cluster.addresses(0), proxy.hosts), UNRELIABLE)

@@ -29,7 +29,7 @@ from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.cluster.peer_traces import read_trace
 from shardkv.tools.inspect.verdict import run_checks
-from shardkv.tools.proxy import Proxy, put_cluster_behind_proxy
+from shardkv.tools.proxy import Proxy, behind_proxy
 
 PEER_START_LIMIT_S = 30.0
 MAX_LAG_ENTRIES = 500
@@ -195,9 +195,7 @@ async def open_cluster(
     try:
         await cluster.mount(layout)
         async with AsyncExitStack() as stack:
-            proxy = await stack.enter_async_context(
-                put_cluster_behind_proxy(cluster, layout, Random(rng.getrandbits(32)))
-            )
+            proxy = await stack.enter_async_context(behind_proxy(cluster, layout, Random(rng.getrandbits(32))))
             rpc = await stack.enter_async_context(peer_calls.network(cluster.manifest.cluster, cluster.manifest.token))
             _enable_failpoints_and_clocks(cluster)
             try:

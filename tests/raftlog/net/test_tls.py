@@ -403,7 +403,7 @@ def test_an_authority_may_come_through_a_pipe(tmp_path: Path) -> None:
     with os.fdopen(source):
         with os.fdopen(target, "w") as pipe:
             pipe.write(authority(tmp_path)[2].read_text())
-        assert len(tls._context_trusting_ca(Path(f"/dev/fd/{source}")).get_ca_certs()) == 1
+        assert len(tls._client_context_for_ca(Path(f"/dev/fd/{source}")).get_ca_certs()) == 1
 
 
 def test_files_that_could_not_be_used_are_read_again_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

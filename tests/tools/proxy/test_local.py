@@ -9,7 +9,7 @@ import shardkv
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.common.cuts import links_between
-from shardkv.tools.proxy import CUT, put_cluster_behind_proxy
+from shardkv.tools.proxy import CUT, behind_proxy
 
 LAYOUT = Layout(ctrl_peers=1, groups=1, replicas=3, shards=2)
 
@@ -20,7 +20,7 @@ def test_a_leader_that_is_cut_off_is_replaced_and_what_it_had_is_there(tmp_path:
     cluster = LocalCluster(tmp_path)
 
     async def main() -> None:
-        async with put_cluster_behind_proxy(cluster, LAYOUT) as proxy:
+        async with behind_proxy(cluster, LAYOUT) as proxy:
             await cluster.up(LAYOUT)
             routes = await proxy.join("client")
             async with shardkv.connect(cluster.manifest.controllers, routes=routes, deadline_s=30.0) as kv:
