@@ -52,8 +52,8 @@ class Verb(NamedTuple):
     """The definition of one query that the reader process answers.
 
     * `function` answers it, and is given as "module:function" within this package.
-    * `complete`: nothing is written until the whole answer is ready. A view pins pages of a running peer, and the
-      consumer of the answer may be slow.
+    * `complete`: nothing but progress is written until the whole answer is ready. A view pins pages of a running peer,
+      and the consumer of the answer may be slow.
     * `over_network`: running peers answer it too.
     * `watches`: the function itself ensures that it yields nothing wrong if a stopped peer starts (see
       `stopped_peer_guard`).

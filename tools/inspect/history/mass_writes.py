@@ -10,7 +10,8 @@ from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 
 MASS_DELETE_MIN_KEYS = 100
-"""The number of single deletes from which a run counts as a mass delete, even though it has no batch."""
+"""The number of single deletes from which a run counts as a mass delete, even though it has no batch. A run without a
+session never counts."""
 
 
 @dataclass(frozen=True)

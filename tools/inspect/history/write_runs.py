@@ -330,7 +330,8 @@ def _peers_to_read(group: GroupHistory, *, whole_past: bool = True) -> Iterator[
 def may_belong_to_a_load(groups: Iterable[GroupHistory], puts: Sequence[tuple[int, int]]) -> bool:
     """Return whether one of these single puts, given as (client, time in ms), is close to a batch of its client.
 
-    If the result is False, `list_runs` would add none of them to a load. This check needs no replay.
+    If the result is False, `list_runs` would add none of them to a load. It is True if a log cannot be read. This check
+    needs no replay.
     """
     if not puts:
         return False

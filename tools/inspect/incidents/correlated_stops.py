@@ -17,7 +17,7 @@ from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_M
 SAME_SHUTDOWN_WINDOW_MS = 10_000
 """Peers that are stopped or started at most this far apart belong to one shutdown or start of the cluster."""
 SAME_CRASH_WINDOW_MS = 1000
-"""Peers whose absence is noticed at most this far apart count as having crashed together."""
+"""Peers whose absence is noticed at most this far apart may count as having crashed together."""
 
 T = TypeVar("T")
 

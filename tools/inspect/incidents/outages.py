@@ -93,8 +93,8 @@ def _gap_spans_outside_shutdowns(shutdowns: Sequence[tuple[float, float]], gap: 
 
 
 def _is_down_at_the_end(group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun]) -> bool:
-    """Return whether the group is without a working leader when its journals end: its last leader has no successor, or
-    too many voters are down or have no leader."""
+    """Return whether the group is without a working leader when its journals end: its last leader still runs but knows
+    no leader, or too many voters are down or have no leader."""
     leaderless = {run.disk.peer for run in last_runs if run.is_up and ends_leaderless(run)}
     return (
         gap.leader in leaderless or len(leaderless) + sum(not run.is_up for run in last_runs) >= group.blocking_voters

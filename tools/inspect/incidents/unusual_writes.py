@@ -143,7 +143,8 @@ class _Burst:
 
     def is_queue(self) -> bool:
         """Return whether these deletes look like a queue being consumed: the replay has shown that, prefix by prefix,
-        about as many keys were created as were deleted."""
+        at least half as many keys were created as were deleted. Prefixes with a few deletes in all may be exceptions.
+        """
         if self.kind != "delete" or (run := self.run) is None:
             return False
         created: Counter[bytes | None] = Counter()
@@ -219,8 +220,8 @@ def _suspect_bursts(activity: WriteActivity) -> list[_Burst]:
 
 
 def _is_routine(burst: _Burst, run: WriteRun, accidents: Mapping[_Burst, WriteRun]) -> bool:
-    """Return whether `run` is routine work: at least `ROUTINE_MIN_REPEATS` of the `accidents` destroyed about as many
-    values, in the same keys or by the same writer under the same prefix."""
+    """Return whether `run` is routine work: at least `ROUTINE_MIN_REPEATS` of the `accidents` destroyed at least half
+    as many values, in the same keys or by the same writer under the same prefix."""
 
     def first_like_it(belongs: Callable[[_Burst, WriteRun], bool]) -> list[WriteRun]:
         found = (its for other, its in accidents.items() if other.kind == burst.kind and belongs(other, its))

@@ -293,7 +293,8 @@ class SegmentDatabase:
         return KeyState() if found is None else KeyState(*found)
 
     def has_had(self, segment: HistorySegment, key: bytes, state: KeyState, until: int) -> bool:
-        """Return whether `key` had the value and version of `state` at some step of `segment` up to `until`."""
+        """Return whether `key` had the value and version of `state` at some step of `segment` up to `until`. The state
+        of a missing key never matches."""
         query = "SELECT 1 FROM cells WHERE stretch = ? AND key = ? AND step <= ? AND version = ? AND value = ?"
         return self._db.execute(query, (segment.number, key, until, state.version, state.value)).fetchone() is not None
 

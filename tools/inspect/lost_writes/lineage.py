@@ -140,7 +140,8 @@ class Mainline:
         return KeyState() if found.value is None or has_expired(found, self.owner) else found
 
     def has_had(self, key: bytes, key_state: KeyState) -> bool:
-        """Return whether `key` ever had the value and version of `key_state` on the mainline."""
+        """Return whether `key` ever had the value and version of `key_state` on the mainline. The state of a missing
+        key never matches."""
         return any(self.database.has_had(part, key, key_state, until) for part, until in self.parts)
 
     def written_after(self, key: bytes, place: MainlinePosition) -> KeyRewrittenSinceLoss:

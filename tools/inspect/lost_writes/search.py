@@ -177,7 +177,7 @@ class _LostWriteSearch:
 
         self.outlines: dict[Path, DiskOutline] = {}
         self.past: set[Path] = set()
-        """The disks whose whole history is also that of their group's representative log."""
+        """The disks whose history, except a member's uncommitted tail, is in their group's representative log."""
         self.twins: dict[Path, list[InspectedDisk]] = {}
         """For each disk that is replayed, the equivalent disks that therefore need no replay."""
 
@@ -307,7 +307,8 @@ class _LostWriteSearch:
         return group is not None and any(disk is one.disk for disk in group.disks)
 
     def _is_ancestor_log(self, log: PeerLog) -> bool:
-        """Return whether the representative log of its group provably contains the history of `log`."""
+        """Return whether the representative log of its group provably contains the history of `log`. A member's
+        uncommitted tail does not count."""
         side = self.sides.get(_gid(log.disk))
         # A disk has no outline if a part of it cannot be read, and then nothing is proved.
         if side is None or not {side.place, log.disk.place} <= self.outlines.keys():

@@ -1,5 +1,5 @@
-"""A summary of the entries and shard moves of one peer of a shard group, made without a replay. `lost_writes.precheck`
-compares such summaries."""
+"""A summary of the entries and shard moves of one peer of a shard group, made without a full replay.
+`lost_writes.precheck` compares such summaries."""
 
 from __future__ import annotations
 

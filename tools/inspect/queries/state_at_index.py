@@ -216,8 +216,8 @@ def _replay_from_history(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Repl
 
 
 def _resolve_index(target: ReplayTarget, here: PeerExtent) -> int:
-    """Return `target.to` as a number. Raises `NothingToRead` if that index is beyond the log, or is uncommitted
-    although `target` does not allow that."""
+    """Return `target.to` as a number. Raises `NothingToRead` if that index is beyond the log and is not the stored
+    state's, or if it is not known to be committed although `target` requires that."""
     committed = max(here.committed, target.committed)
     known = {"applied": here.stored.index, "commit": committed}
     to = known[target.to] if target.to in known else int(target.to)

@@ -159,8 +159,9 @@ def group_at(
 
 
 def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undecided: bool) -> GroupStateAtTime:
-    """Return a `GroupStateAtTime` with the index of the last entry at or before `at_ms`. If `window` begins after that
-    time, the result has its `earliest_ms` instead."""
+    """Return a `GroupStateAtTime` with the index of the last committed entry at or before `at_ms`. With
+    `with_undecided`, entries that are not known to be committed count too. If `window` begins after that time, the
+    result has its `earliest_ms` instead."""
     reach = extent_in_view(window.view)
     # The caller knows from other peers what is committed, but this disk may know more.
     committed = max(committed, reach.committed)

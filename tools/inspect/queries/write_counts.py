@@ -30,7 +30,8 @@ from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Delete, DeleteStep, KeyCommand, SetStep, Transact, encoded_prefixes
 
 ROWS_PER_PAGE = 1000
-"""The approximate number of rows in each object that `write_counts` yields."""
+"""The approximate number of rows in each object that `write_counts` yields. With `values_of`, each object has the rows
+of one entry instead."""
 
 (_TRANSACT_COMMAND_PREFIX,) = encoded_prefixes(lambda kind: kind.cls is Transact)
 

@@ -42,8 +42,8 @@ def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMo
 def _down_peers(
     record: ScenarioRecord, events: Sequence[Event], time_ms: float, failed: Sequence[str]
 ) -> Iterator[str]:
-    """Yield sentences that name the peers that were down at `time_ms`, except those in `failed`. Peers that were down
-    for the same reason share a sentence."""
+    """Yield sentences that name the peers that were down at `time_ms`, except those in `failed` and those that the test
+    had removed. Peers that were down for the same reason share a sentence."""
     # In a simulation, the cleanup can start or stop a peer within the millisecond of the error.
     cleanup = {(step.text, step.time_ms) for step in record.steps if step.is_cleanup}
     calls = {"crash": "kill"}

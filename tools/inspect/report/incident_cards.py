@@ -138,7 +138,7 @@ class CardBuilder:
 
     def other_card_sections(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
         """Return the cards for lesser failures and for changes, keyed by the heading of their section. Failures that
-        belong to one of `incidents` are left out."""
+        belong to one of `incidents` are left out, except for deposed leaders."""
         failures = [*self._crash_cards(incidents), *self._deposed_leader_cards(incidents)]
         found: dict[str, Sequence[Card]] = {}
         for noun, cards in (("lesser failure", failures), ("change", list(self._change_cards()))):
@@ -176,7 +176,8 @@ class CardBuilder:
 
     def _deposed_leader_cards(self, incidents: Sequence[Incident]) -> Iterator[Card]:
         """Yield a card for each leader that was deposed, paused or cut off from its majority while its process stayed
-        alive."""
+        alive. A pause or a lost majority gets no card during an outage among `incidents`, and neither does a lost
+        majority that a stop follows."""
         fates: dict[tuple[str, int], tuple[Event, str]] = {}
         for event in self.events:
             key = event.peer, event.term

@@ -89,8 +89,8 @@ def _encode_events(events: Sequence[Event]) -> Iterator[list[object]]:
 
 
 def _incident_markers(incidents: Sequence[Incident]) -> Iterator[list[object]]:
-    """Yield marker rows, in the format of `_encode_events`, for the start of each incident and for the end of an
-    incident that lasted some time."""
+    """Yield marker rows, in the format of `_encode_events`, for the start of each incident that has a time and a group.
+    Its end is marked too if it lasted some time, is over, and is not a mass write."""
     for rank, one in enumerate(incidents, 1):
         if one.since_ms and one.groups:
             yield [one.since_ms, one.groups[0], 0, "incident", f"Incident {rank}: {one.title}"]

@@ -63,7 +63,7 @@ MAX_CONFIG_LANES = 50
 """The maximum number of configurations that get a lane in the chart of shard owners. The most recent ones are shown."""
 CHART_FRACTION_AFTER_FINAL_CRASH = 0.08
 """The minimum fraction of the timeline that is drawn after a crash with no later start, so that the crash's open-ended
-bar is visible."""
+bar is visible. It does not apply while a peer is running, or if the chart ends with a test."""
 FOLLOWER_NOTICE_DELAY_S = 1.0
 """The time within which a running follower usually notices that its leader has stepped down."""
 MAX_WRITE_RATE_BUCKETS = 50_000
@@ -261,8 +261,8 @@ def _uncounted_writes_note(activity: WriteActivity | None) -> str:
 
 
 def _charted_events(events: Sequence[Event]) -> Iterator[Event]:
-    """Yield the events that can be placed in the chart. An event that comes from a log entry is assigned to the disk
-    that led the entry's term."""
+    """Yield the events that can be placed in the chart. A change of members is assigned to the disk that led its
+    entry's term."""
     elections = {(event.gid, event.term): event for event in events if event.kind == "leader"}
     for event in events:
         # If the term's election is unknown, the event keeps its own peer.

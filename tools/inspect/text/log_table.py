@@ -36,7 +36,8 @@ class LogTable:
         self._day = ""
 
     def lines(self, row: Row, mark: str = " ") -> str:
-        """Format an object of `inspect log --json` as one or more lines. Each begins with `mark`."""
+        """Format an object of `inspect log --json` as one or more lines. Each begins with `mark`, except a date
+        line."""
         day, _, time = format_time(row["time_ms"]).partition(" ")
         head = f"{mark}{row['index']:>6} {row['term']:>4} {time or '-':<12} "
         if operations := row.get("operations"):

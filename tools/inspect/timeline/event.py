@@ -27,8 +27,8 @@ class Event:
     until_ms: int | None = None
     boot: int | None = None
     order_ms: int = 0
-    """The time to sort the event by, if its own time is unknown or earlier than that of its cause; otherwise 0. It is
-    not in the JSON output."""
+    """The time to sort the event by, or 0 to use `time_ms`. It differs from the event's own time if that is unknown or
+    earlier than that of its cause. It is not in the JSON output."""
     start: Start | None = None
     cause: str | None = None
     likely_until_ms: int | None = None

@@ -92,9 +92,8 @@ class UndoPlan:
     be proven.
 
     `gaps` say why some writes of the runs may be missing from the plan, and `limits` say what else is unknown. Other
-    clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are undone.
-    `other_runs_of_same_accident` are runs that may belong to the same accident (see `related_runs`), and
-    `run_names_for_undo_command` are their names.
+    clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are undone. `other_parts`
+    are runs that may belong to the same accident (see `related_runs`), and `names_of_parts` are their names.
     """
 
     def __init__(

@@ -222,8 +222,8 @@ def _stale_starts_of_duplicates(inputs: _CheckInputs) -> Iterator[Finding]:
 
 
 def _unchecked_notes(scope: InspectScope, members: ClassifiedDisks, earlier: Sequence[Finding]) -> list[Finding]:
-    """Return findings for the folders that were not read, and for the groups that could not be compared with the
-    others."""
+    """Return findings for the folders that were not read. If all `earlier` findings are notes, also return findings for
+    the groups that could not be compared with the others."""
     unchecked = [cluster_findings.unreadable_manifest(folder) for folder in scope.folders if folder.unreadable]
     unchecked += map(cluster_findings.folder_not_read, scope.beside)
     looks_fine = all(finding.severity == "note" for finding in earlier)
@@ -243,8 +243,8 @@ def _with_next_steps(inputs: _CheckInputs, earlier: Sequence[Finding]) -> list[F
 
 
 def _peer_notes(inputs: _CheckInputs, mismatches: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield the notes about conditions that are normal after a crash, except for the groups and disks that have one of
-    `mismatches`."""
+    """Yield the notes about conditions that are normal after a crash, except for the groups that have one of
+    `mismatches`, and the disks that have one of the kind "missing"."""
     faulty = {fault.place for fault in mismatches}
     refused = {fault.place for fault in mismatches if fault.kind == "missing"}  # new disks: see `recreated_disks`
     for group in inputs.groups:
