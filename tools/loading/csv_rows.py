@@ -44,7 +44,8 @@ class _Header(NamedTuple):
     line: int
     delimiter: str
     is_spaced: bool
-    """Whether a space follows each delimiter in the header. If so, such spaces are not treated as data."""
+    """Whether a space follows each delimiter in the header. If so, such spaces are not treated as data, except with
+    --quoting none or backslash."""
     names: list[str]
     text: str
 
