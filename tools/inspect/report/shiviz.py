@@ -202,8 +202,8 @@ def _add_config_change_step_events(
     groups: Collection[GroupHistory], hosts: dict[str, list[HostEvent]]
 ) -> dict[tuple[str, int, int], HostEvent]:
     """Add an event for the first committed entry of each step of a configuration change, on the host of the leader that
-    appended it. Steps whose leader has no journal of that term are left out, and so are groups with gaps in their
-    entries.
+    appended it. Steps whose leader has no journal of that term are left out, and so are groups with entries that were
+    lost to compaction or could not be compared.
 
     Return the events by (step, shard, configuration number). The controllers' steps are listed under shard 0.
     """
