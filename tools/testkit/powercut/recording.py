@@ -253,8 +253,7 @@ class _Process:
         return _Process(self.folder, dict(self.files), set(self.close_on_exec), self.umask)
 
     def set(self, descriptor: int, opened: _OpenFile | None, close_on_exec: bool) -> None:
-        """Make `descriptor` refer to `opened`, or stop tracking it if that is None. `close_on_exec` means
-        close-on-exec."""
+        """Make `descriptor` refer to `opened`, or stop tracking it if that is None."""
         self.close(descriptor)
         if opened is not None:
             self.files[descriptor] = opened

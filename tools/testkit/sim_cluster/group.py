@@ -77,7 +77,7 @@ T = TypeVar("T")
 
 
 def server_name(gid: int, peer: int) -> str:
-    """Return the name of a peer, which is also its address in a simulation."""
+    """Return the name of a peer, which is also the name of its simulated host."""
     return peer_name(gid, peer)
 
 

@@ -87,8 +87,8 @@ class SimWorld:
         self._on_prepared: Callable[[], None] = lambda: None
         """See `SimCluster.sweep_from_here`."""
         self._on_bug: Callable[[str, Exception], None] = lambda host, error: None
-        """A callback that gets the host name and any uncaught exception of a program on it, before that exception ends
-        the world."""
+        """A callback that gets the name of a `TcpHost` and an uncaught exception of a program on it, before that
+        exception ends the world."""
         self._after_start: list[Callable[[], None]] = []
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""

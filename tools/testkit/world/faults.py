@@ -29,9 +29,13 @@ MIN_SHRUNK_FAULT_S = 0.1
 """The shortest duration to which a fault is reduced when a failing plan is shrunk."""
 WAIT_FOR_CRASH_POINT_PROBABILITY = 0.8
 """The fraction of crashes and kills that wait for a crash point: a file call or a send. The others strike at their
-scheduled time."""
+scheduled time.
+
+If faults overlap, all of them wait, and this is the fraction that aim for an especially harmful point.
+"""
 CRASH_IN_RESTART_PROBABILITY = 0.25
-"""The fraction of crashes and kills of a host with files that strike a second time while its program is restarting."""
+"""The fraction of crashes and kills of a host with files that strike a second time while its program is restarting,
+unless faults overlap."""
 SHORT_CRASH_POINT_WAIT_S = 0.05
 """The short timeout for a crash that waits for a crash point, as during a restart, or for a send of a host that has no
 files."""
@@ -385,7 +389,7 @@ async def _crash_or_kill_repeatedly(world: World, fault: Fault, group: list[Host
 
 
 def _make_crash_point_chooser(kind: str, before: str, rng: Random) -> CrashPointChooser | None:
-    """Return an `CrashPointChooser` that picks the most harmful crash point for a strike of this `kind`, after one of
+    """Return a `CrashPointChooser` that picks the most harmful crash point for a strike of this `kind`, after one of
     the kind `before`.
 
     None means that any crash point will do.

@@ -110,9 +110,11 @@ def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.
 
 
 def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
-    """Handle a log `record` as usual, and record its exception for the world's report if it comes from an asyncio host.
+    """Handle a log `record`, and keep its exception for the world's report if an asyncio host logs it at WARNING or
+    above.
 
-    The records of the logger "asyncio" are skipped, because the loop has recorded those errors already.
+    Exceptions from the logger "asyncio" are not kept, because the loop has recorded them already. A record of an
+    asyncio host is dropped entirely while the host is going down or the world is ending.
     """
     if (host := host_or_none()) is not None and host.on_asyncio:
         if active.dying or host.simulation.is_ending:

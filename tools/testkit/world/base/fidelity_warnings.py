@@ -32,13 +32,13 @@ class FidelityWarnings:
     written: dict[str, None] = field(default_factory=dict)
     """The files outside of the host's folder that its programs have changed."""
     not_yet_reported: dict[str, None] = field(default_factory=dict)
-    """The files in `written` that no warning has named yet."""
+    """The files in `written` that the host has changed since its last power cut."""
     read: dict[str, None] = field(default_factory=dict)
     shared: dict[str, str] = field(default_factory=dict)
     """Each file outside of the host's folder that it has used and that another host has written, with that host's
     name."""
     unsynced: dict[str, None] = field(default_factory=dict)
-    """The databases that the host has used which do not sync each commit."""
+    """The databases that do not sync each commit, as noticed since the host's last power cut."""
     unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
     """The unhandled exceptions that asyncio only logs. For each class and source line: the time and the message of the
     first one, and their count."""

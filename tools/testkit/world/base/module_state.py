@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 from shardkv.tools.testkit.world.base.user_code import is_in_installed_package, is_stdlib_or_tool
 
 MAX_SEARCHED_OBJECTS = 20_000
-"""The maximum number of objects that the search traverses to find the functions that they hold."""
+"""The number of objects after which the search follows only functions and the variables that their code uses."""
 MAX_FINGERPRINT_OBJECTS = 100_000
 """The maximum number of objects in one fingerprint. Beyond that, only the lengths of containers are compared."""
 LARGE_FINGERPRINT_OBJECTS = 200

@@ -325,7 +325,8 @@ async def unwind_tree(root: trio.lowlevel.Task, remains: list[object], collect: 
 def as_dead_host() -> Iterator[None]:
     """Run the block as code of a crashed host.
 
-    A `finally` block or `__del__` that runs in it has no effects, and warnings about unclosed resources are suppressed.
+    A `finally` block or `__del__` that runs in it gets `HostDown` if it tries to send or to change a file. All warnings
+    are suppressed, such as those about unclosed resources.
     """
     dying, active.dying = active.dying, True
     try:

@@ -263,7 +263,7 @@ class DirectoryTree:
         """The calls that have deleted or replaced a file, oldest first, as (call number, pages of that file)."""
         self._replaced_pages = 0
         self._moves = NameChange(Directory(), "", None)
-        """A dummy change that is added to each call that moves a directory.
+        """A dummy change that is added to each call that moves a directory to another parent.
 
         It makes a crash keep those calls in order, so that no directory ends up inside itself.
         """

@@ -61,14 +61,14 @@ class CrashPoints:
         them."""
         self.has_sent = False
         self.changes = 0
-        """The number of calls that have changed the host's disk."""
+        """The number of calls that could change the host's disk, including syncs and calls that then failed."""
         self.last_call: tuple[str, SourceLine | None] = "", None
         """The name and the source line of the latest file call of the host's programs."""
         self.where = ""
         """While a crash is being injected at a crash point: a phrase that names the call and its source line. Otherwise
         ""."""
         self._changed = False
-        """Whether the host has changed its disk since its last send."""
+        """Whether the host has made a call that counts in `changes` since its last send."""
         self._call_without_point: tuple[SourceLine | None, bool] | None = None
         """The source line of a file call that no crash point has followed yet, and whether it was made in a thread.
         None if there is none."""

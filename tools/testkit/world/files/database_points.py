@@ -118,7 +118,8 @@ def _shorten_sql(sql: object) -> str:
 def _commit_counter(host: HostFiles, owner: Any) -> int | None:
     """Return a number that changes with each commit of `owner`, an SQLite connection or cursor or an LMDB transaction.
 
-    Return None while an SQLite transaction is open.
+    For SQLite it counts changed rows, so it misses a commit that changes only the schema. Return None while an SQLite
+    transaction is open.
     """
     if lmdb is not None and isinstance(owner, lmdb.Transaction):
         commits = 0

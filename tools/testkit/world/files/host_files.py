@@ -27,7 +27,7 @@ class RelativePaths:
         """For each top-level name in a host's folder at or below which a program has changed something, the name of
         that host."""
         self.of_the_test: set[str] = set()
-        """The absolute paths of the real files that the test itself has written."""
+        """The paths of the files that the test itself has written: absolute, except for those in a host's folder."""
         self.read_log: ReadLog | None = None
         """The log in which reads and lookups in the hosts' folders are recorded, or None while they are not
         recorded."""
@@ -104,7 +104,7 @@ class HostFiles:
         self.crash_points = CrashPoints(self)
 
     def warn(self, doubts: Iterable[FidelityWarning]) -> None:
-        """Report `fidelity_warnings`, the reasons why the test may pass although the real program would fail.
+        """Report `doubts`, the reasons why the test may pass although the real program would fail.
 
         In a strict world the first one raises `NotSimulated`. Otherwise each becomes a Python warning.
         """

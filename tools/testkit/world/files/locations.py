@@ -24,7 +24,10 @@ _open, _close = unpatched_builtin(os.open), unpatched_builtin(os.close)
 
 
 class FileLocation(NamedTuple):
-    """The location of a file: a host's `folder` and a `path` relative to it, or else None and an absolute path."""
+    """The location of a file: a host's `folder` and a `path` relative to it, or else None and an absolute path.
+
+    None and "" stand for something that cannot be resolved or is not tracked, such as a pipe's descriptor.
+    """
 
     folder: HostFolder | None
     path: str
@@ -66,7 +69,8 @@ def locate_file(host: HostFiles, path: Any, folder_fd: int | None = None) -> Fil
 def _path_if_outside_host_folder(host: HostFiles, place: FileLocation) -> str | None:
     """Return the absolute path of `place` if it is a data file outside of the folder of `host`, and otherwise None.
 
-    System files, bytecode, deleted files and tracked temporary files do not count as data.
+    System files, bytecode, deleted files and tracked temporary files do not count as data. For the test's own host,
+    which has no folder, the result is always None.
     """
     if host.disk is None or place.folder is host.disk:
         return None

@@ -98,7 +98,8 @@ class SimResolver(trio.abc.HostnameResolver):
     async def getaddrinfo(
         self, host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
     ) -> Any:
-        """Look up a simulated host for Trio. This takes the virtual time of a network round trip."""
+        """Look up a simulated host for Trio. This takes the virtual time of a network round trip, or for "localhost"
+        that of a loopback packet."""
         here = this_host().part(Ports)
         await trio.sleep(self.net._delay(here, here) if host == b"localhost" else 2 * self.net.conditions.latency_s[0])
         return self.resolve(host, port, family, type, proto, flags)

@@ -254,8 +254,8 @@ class Sweep:
     _has_late_remark: bool = False
 
     def run(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
-        """Run the whole sweep. `run` must run the test once in a new world that is attached to the `SweepRun` it is
-        given.
+        """Run the whole sweep. `run_test` must run the test once in a new world that is attached to the `SweepRun` it
+        is given.
 
         If Ctrl-C or a timeout ends the sweep, `summary` and `causes` describe the runs until then.
         """
@@ -433,7 +433,10 @@ class Sweep:
 
     def _run_round_robin(self, stage: _Stage, runs: int, run_test: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
         """Spend up to `runs` runs on the waiting points of `stage`, in turn. Return the passed runs whose recoveries
-        are to be swept."""
+        are to be swept.
+
+        After a failure, the search for a simpler one may exceed `runs`.
+        """
         __tracebackhide__ = True
         passed, until = [], self._runs + runs
         while stage.waiting and self._runs < until and not self._stopped:

@@ -42,7 +42,8 @@ class ThreadPoints:
         """Offer a pause before a thread of `host` calls the function `name`, if a client is waiting for a reply from
         that host.
 
-        If this run pauses here, wait until the reply has arrived, or for `PAUSE_DURATION_S` at most.
+        No pause is offered if the call `can_be_abandoned`. If this run pauses here, wait until the reply has arrived,
+        or for `PAUSE_DURATION_S` at most.
         """
         run, self._reply, self._point = self._run, None, 0
         if (
