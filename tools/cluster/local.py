@@ -703,8 +703,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return found
 
     def _failed_requests(self) -> list[str]:
-        """Return one line for each request that a peer has logged as failed by a bug that the peer survived
-        (`shardkv.failures`)."""
+        """Return the distinct lines, sorted, for the requests that a peer has logged as failed by a bug that the peer
+        survived (`shardkv.failures`)."""
         said = ((name, str(e.get("text"))) for name, process in self.processes.items() for e in process.events(0))
         return sorted({f"{name}: {text}" for name, text in said if text.startswith(REQUEST_FAILED_PREFIX)})
 
@@ -816,7 +816,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def _refuse_retired(self, gid: int) -> None:
         """Raise `WrongCall` if group `gid` was given up. Its peers must not start, and cluster.toml must not expect
-        them."""
+        them. This is checked only if the manifest lists the group as inactive and a controller is running."""
         from shardkv.ctrler.api import repairs
 
         manifest = self.manifest

@@ -37,7 +37,8 @@ MAX_EXPORTS = 10_000
 MAX_PORT = 65_535
 MAX_GID = MAX_PEER = (1 << 31) - 1
 MAX_JSON_INTEGER = (1 << 53) - 1
-"""The largest integer that JavaScript and jq do not round. New incarnations stay below it."""
+"""The largest integer that JavaScript and jq do not round. New incarnations stay below it, unless renewals of the
+controllers have nearly used up that range."""
 MAX_INCARNATION = (1 << 63) - 1
 """The largest integer of TOML."""
 

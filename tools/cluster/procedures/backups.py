@@ -87,7 +87,7 @@ class BackupKeySource(KeySource):
 
     def create_group(self, peers: Sequence[PeerSettings], groups: GroupAddresses) -> None:
         """Create the directories of one group's `peers` with the backup's keys, so that `fill` finds these shards
-        installed. Raises `ClusterError`."""
+        installed. Do nothing if the peers are not at `HIGHEST_LEVEL`. Raises `ClusterError`."""
         if peers[0].level != HIGHEST_LEVEL:  # an earlier release has begun this cluster
             return
         gid = peers[0].gid

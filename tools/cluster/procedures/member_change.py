@@ -145,8 +145,9 @@ class MemberChange:
 
 
 def refuse_if_quorum_needs_peer(group: GroupHealth, peer: int) -> None:
-    """Raise `Refused` if `group` would have no working majority without `peer`. The leader checks this too, at the
-    moment of the change, but it also counts voters that answer while they are far behind or have diverged."""
+    """Raise `Refused` if `group` would have no working majority without `peer`, unless it has no leader, or `peer` is
+    not a working voter or is the only voter. The leader checks this too, at the moment of the change, but it also
+    counts voters that answer while they are far behind or have diverged."""
     staying = group.voters - {peer}
     if group.leader is None or peer not in group.working or not staying or group.survives(removed=peer) >= 0:
         return

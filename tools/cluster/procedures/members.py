@@ -122,8 +122,9 @@ def _is_removed(found: GroupMembers, peer: int) -> bool:
 
 
 def _archive_peer_files(folder: Path, name: str) -> None:
-    """Rename a removed peer's directory to NAME.removed, and delete its settings file. The file goes last, because the
-    next command finishes this job as long as it exists."""
+    """Rename a removed peer's directory to NAME.removed, and delete its settings file. The directory stays if the peer
+    is running or the rename fails. The file goes last, because the next command finishes this job as long as it exists.
+    """
     if (folder / name).exists() and not PeerProcess(name, folder).is_running():
         with suppress(OSError):  # a mount point stays where it is
             rotate_old_copies(folder / (name + REMOVED_PEER_SUFFIX))
@@ -190,8 +191,8 @@ def _address_for(change: _MemberAndFileChange, found: GroupMembers, given: str |
 
 
 async def _is_running_without_settings_file(change: _MemberAndFileChange, address: str) -> bool:
-    """Return whether the new peer is already running at `address` without a settings file from here: waiting with an
-    empty directory, or catching up."""
+    """Return whether the new peer is already running at `address`, and so needs no settings file from here: it waits
+    with an empty directory, or it is catching up although there is no such file."""
     empty: dict[str, DisklessPeerStatus] = {}
     with suppress(Denied):
         if status := (

@@ -170,8 +170,8 @@ def _with_random_higher_incarnation(settings: PeerSettings, tried: int) -> PeerS
 
 
 async def with_current_members(rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str]) -> PeerSettings:
-    """Return `settings` with the group's current members, or unchanged if no peer reports them. `seeds` are addresses
-    of any peers. Raises `WrongCall` if this peer was removed."""
+    """Return `settings` with the group's current members, or unchanged if no peer reports them or they do not include
+    this peer yet. `seeds` are addresses of any peers. Raises `WrongCall` if this peer was removed."""
     listed = {peer: address_text(address) for peer, address in settings.peers.items()}
     found = await RunningCluster(rpc, KnownPeers(seeds, {settings.gid: listed})).members(settings.gid)
     if found is not None and found.membership.has_removed(settings.peer):
@@ -190,8 +190,9 @@ async def negotiate_incarnation(
     doubt: str = "",
 ) -> tuple[PeerSettings, LogId]:
     """Ask the group until it accepts a new incarnation. Returns the settings with it, and the position up to which the
-    new disk must recover. Raises `ClusterError` after `limit_s`. Its message ends with the text `doubt` if a leader was
-    asked, since the request may still take effect."""
+    new disk must recover. Raises `ClusterError` after `limit_s`, or at once if the leader answers that there is no
+    majority without this peer. Its message ends with the text `doubt` if a leader was asked, since the request may
+    still take effect."""
     gid, peer, name, tried = settings.gid, settings.peer, settings.name, 0
     why = f"group {gid} has no leader that a majority without {name} follows"
     settings = await with_current_members(rpc, settings, seeds)

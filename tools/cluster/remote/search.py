@@ -68,7 +68,7 @@ class PeerSearch:
         self.answers: dict[int, dict[int, tuple[str, PeerStatus]]] = {}
         """The address and the status of each peer that answered, by the gid and the peer number that it reported."""
         self._named: dict[int, Sequence[str]] = {}
-        """The addresses of each shard group according to the controllers, and of group 0 according to another peer."""
+        """Each group's addresses according to the controllers (for group 0, another peer), or else to an empty peer."""
         self._cluster: str | None = None
         self.old: dict[str, PeerStatus] = {}
         """The statuses of outdated controllers that still answer although they were renewed, by address."""

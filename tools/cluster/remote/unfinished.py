@@ -41,7 +41,8 @@ class Situation:
     """The work that must come before the first configuration, such as "restore" or "rebuild", or "" (see
     `shardkv.ctrler.first_change`)."""
     members: frozenset[int] = frozenset()
-    """The gids in the current configuration and in the next one."""
+    """The gids in the current configuration and in the next one. If the controllers have not reported those, the active
+    shard groups in `cluster.toml`."""
     left_out: frozenset[int] = frozenset()
     retired: frozenset[int] = frozenset()
     """The groups that were given up for good (see `shardkv.ctrler.repairs`)."""
@@ -59,7 +60,8 @@ class Situation:
     """A hint to append to the advice if this user cannot start a peer because its files belong to somebody else, or
     ""."""
     down: frozenset[int] = frozenset()
-    """The groups that have no majority, perhaps permanently."""
+    """The groups that have no majority, perhaps permanently. Groups that `shardkv up` can simply start again are left
+    out."""
     blocking: frozenset[str] = frozenset()
     """The recovering voters of groups whose other voters are no majority. These groups are `down` for good."""
     stateless: frozenset[int] = frozenset()
@@ -75,7 +77,7 @@ class Situation:
     refused: frozenset[str] = frozenset()
     """The peers in `errors` that exited before they had recovered their disks, which may be damaged."""
     dead: frozenset[str] = frozenset()
-    """The `shardkv up` peers that are not running, in groups that work without them."""
+    """The `shardkv up` voters that are not running, in groups that work without them."""
     unresolved: frozenset[int] = frozenset()
     """The groups that are `down`, and have a member whose DNS lookup has failed."""
     is_unseen: bool = False
