@@ -170,9 +170,9 @@ def read_head(data: bytes, at: int) -> tuple[int, int, int]:
 
 
 MAX_TEXT_BYTES = 256 << 10
-"""The limit on the text in one value. Keys and values are bytes, so no request needs much text, and decoded text can
-take four times its encoded length. Byte strings after the start of a map count too: if a key occurs twice, cbor2 puts
-it into an error message."""
+"""The limit that `find_end` puts on the text in one value. Keys and values are bytes, so no request needs much text,
+and decoded text can take four times its encoded length. Byte strings after the start of a map count too: if a key
+occurs twice, cbor2 puts it into an error message."""
 
 
 def find_end(data: bytes, at: int, items_max: int) -> int:

@@ -36,7 +36,8 @@ class RaftConfig:
     """The longest election timeout. A leader that cannot reach a majority for this long steps down. A restarted peer
     does not vote for this long."""
     lag_s: float = 30.0
-    """How long after a lagging peer was last heard the log entries that it needs are still kept."""
+    """How long after a lagging peer was last heard the log entries that it needs are still kept, as far as
+    `NodeLimits.behind_bytes` allows."""
     storage_slow_s: float = 1.0
     """If a leader's save takes longer, it hands over to a peer with a faster disk, because clients are waiting. Must
     be below storage_stall_s."""

@@ -164,7 +164,8 @@ class GroupClock:
 
     def take_time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
         """Return the time that the caller must store now, and count it as stored. Return None if the stored time is
-        still within the threshold `threshold`, or if the time is not known."""
+        still within `threshold`, or if the time is not known. With `STORE_TIME_IN_OWN_COMMIT`, also return None while
+        an adjustment runs, or if no time was stored yet."""
         if (found := self.peek_time_to_store(threshold)) is not None:
             self.mark_stored(found)
         return found

@@ -168,8 +168,8 @@ class NodeStateHashChecker(HashComparison):
         self.compare(self.me, at, state_hash)
 
     def compare(self, peer: PeerId, at: LogId, state_hash: bytes) -> None:
-        """Record the hash of `peer`'s state at position `at`, and stop this node if its own state turns out to have
-        diverged."""
+        """Record the hash of `peer`'s state at position `at`. If this node's own state turns out to have diverged, stop
+        the node, provided that `heal` is on or it has seen a fork."""
         self.record_hash(peer, at, state_hash, self._node.core.state.membership)
         if self.me in self.diverged and (self.heal or self._node.core.state.forked):
             _stop_damaged_peer(self._node, StateDiffers(self.diverged[self.me]))

@@ -37,8 +37,8 @@ class NodeLimits:
     flush_bytes: int = FLUSH_THRESHOLD_BYTES
     """A flush starts when the effects in memory take more than this."""
     pending_bytes: int = 32 << 20
-    """While the unflushed effects in memory take more than this, nothing is proposed or applied. At least
-    `flush_bytes`."""
+    """While the unflushed effects in memory take more than this, nothing is proposed. If a flush is running, nothing is
+    applied either. At least `flush_bytes`."""
     apply_s: float = 0.02
     """A turn applies no further entry after this time."""
     flush_idle_s: float = 2.0
@@ -51,4 +51,5 @@ class NodeLimits:
     snapshot_age_s: float = 120.0
     """A snapshot transfer that takes longer is reported to the operator, and reported again at this interval."""
     snapshot_reserve_bytes: int = 64 << 20
-    """The space that must stay free, in the map and on the disk, while a snapshot is sent or received."""
+    """The space that must stay free, in the map and on the disk, while a snapshot is sent or received. The receiver of
+    a small snapshot demands less."""

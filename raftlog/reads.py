@@ -34,7 +34,8 @@ MAX_READS_PER_TURN = 32
 """The maximum number of reads that one turn of the node executes early, and that it answers from each queue."""
 
 READ_TIME_PER_TURN_S = 0.004
-"""The time after which a turn of the node starts no further read."""
+"""The time after which a turn of the node answers no further small read. Long and early reads do not count toward
+it."""
 
 LONG_READ_TIME_PER_TURN_S = 0.001
 """The time after which a turn of the node starts no further long read. One page of a scan may take longer."""
@@ -134,7 +135,7 @@ class NodeReads:
         """How many small reads wait for an answer."""
         self._long_from = float("-inf")
         """The time at which long reads may resume: writes and small reads have then had as much time as the last long
-        reads took."""
+        reads took, but at most `READ_TIME_PER_TURN_S`."""
         self._sweep_from = float("-inf")
 
     def __bool__(self) -> bool:

@@ -55,7 +55,7 @@ class PendingConnections:
         """Close the oldest connection of the token that has the most pending connections. Return False if there are
         none.
 
-        The newest is spared because it may be a peer whose first bytes are still on their way.
+        The newest would be a bad choice, because it may be a peer whose first bytes are still on their way.
         """
         members = max((queue.members for queue in self.queues.values()), key=len, default={})
         if not members:

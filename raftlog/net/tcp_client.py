@@ -74,7 +74,7 @@ EXTEND_TIMEOUTS_PARTIAL_FRAME_BYTES = 1 << 10
 """The frame size above which a partly received frame extends the timeouts of the connection's calls."""
 TRANSFER_GRACE_S = 0.5
 """The minimum time for which sent calls do not time out after part of a large reply has arrived, or after the server
-has said that it is still working."""
+has said that it is still working. It does not apply to `firm` calls."""
 ASSUMED_UPLOAD_BYTES_PER_S = 2 << 20
 """The upload speed that timeouts allow for if the server sends no keepalives, and so cannot report that a request is
 still arriving."""
@@ -254,7 +254,8 @@ class _Connection:
 
     def expire_calls(self, now: float) -> float:
         """Fail the calls that have timed out, and return the next deadline. An unsent request gets more time as long as
-        the server answers anything, and a sent one as long as the server is working on it or on earlier requests."""
+        the server answers anything, and a sent one as long as the server is working on it or on earlier requests. A
+        `firm` call gets none."""
         overdue = [(number, call) for number, call in self.calls.items() if call.deadline <= now]
         for number, call in overdue:
             unsent = number in self.unsent

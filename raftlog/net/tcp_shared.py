@@ -147,7 +147,7 @@ class SharedConnection:
     # --- for its holder ----------------------------------------------------------------------------------------------
 
     def send(self, direct_calls: Sequence[BorrowedConnectionCall]) -> None:
-        """Send the requests of the direct calls `pending_calls` in one write, unless the connection has ended."""
+        """Send the requests of `direct_calls` in one write, unless the connection has ended."""
         self._run_guarded(self._send, direct_calls)
 
     def read(self) -> list[BorrowedConnectionCall] | None:

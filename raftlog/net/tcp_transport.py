@@ -83,7 +83,7 @@ class _PeerLink:
 
 class TcpTransport:
     """The `Transport` that sends a peer's Raft messages over TCP. `run` keeps a connection to each other peer. Messages
-    sent while it is down are dropped."""
+    sent while it is down are dropped, except for a few that wait for a dial in progress."""
 
     def __init__(
         self,
