@@ -61,8 +61,8 @@ class CutLinks(set[Link]):
         """A warning for each isolated host that was reached by a host created after the isolation."""
 
     def passes(self, source: str, target: str) -> bool:
-        """Return whether a packet from `source` reaches `target`. Record a warning in `leaks` if it reaches an isolated
-        host."""
+        """Return whether a packet from `source` reaches `target`. Record a warning in `leaks` if `target` is isolated
+        and `source` was created after that."""
         if (source, target) in self:
             return False
         if target in self.isolated and source != target and source not in self.isolated[target]:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 MAX_DRAWN_SPANS = 4000
 """The approximate maximum number of spans drawn in one block of lanes. Above it, narrow spans are merged."""
 MAX_TABLE_ROWS = 2000
-"""The maximum number of table rows on a page. A longer table shows its last rows."""
+"""The maximum number of rows that a page shows of one table. A longer table shows its last rows."""
 MAX_UNFOLDED_INCIDENTS = 5
 """How many incidents a page shows before it folds the rest."""
 COLOUR_PALETTE = (

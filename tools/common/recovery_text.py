@@ -77,8 +77,9 @@ def shards_from_live_groups(text: str) -> list[int]:
 
 
 def parse_shard_origin(text: str, shard: int) -> ShardOrigin | None:
-    """Return where `shard` came from according to the recovery's `text`, or None if it was not recovered or came from a
-    running group."""
+    """Return where `shard` came from according to the recovery's `text`, or None if the text shows that it was not
+    recovered or came from a running group. If the text has "and N more", a shard that it does not name as coming from a
+    survivor, a backup or no copy is assumed to be among those."""
     found = next((one for one in _SHARD_SOURCE_PATTERN.finditer(text) if str(shard) in one["shards"].split(", ")), None)
     if found is None:
         if _MORE_WORD + _FROM_WORD not in text:

@@ -36,7 +36,7 @@ def replace_disk_command(disk: InspectedDisk) -> str:
 
 def start_peer_command(place: Path) -> str:
     """Return the command that starts the peer whose directory is `place`. In a cluster made by `shardkv up`, that
-    command also starts the rest of its group."""
+    command also starts the cluster's other peers."""
     return start_command(place) if is_run_by_serve(place) else START_CLUSTER_COMMAND
 
 

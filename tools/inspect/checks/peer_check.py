@@ -396,8 +396,8 @@ def _is_membership_committed(group: ReplicaGroup, log: PeerLog) -> bool:
 
 
 def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tuple[Kind, str]]:
-    """Yield (kind, text) notes that say why the peer does not vote, and how the end of its log differs from what is
-    committed."""
+    """Yield (kind, text) notes that say why the peer does not vote, and, unless it is running, how the end of its log
+    differs from what is committed."""
     shape = log.shape
     commitment = group.commitment
     # A forming peer is new, and waits for all members to answer. A recovering one waits for entries that it has lost.

@@ -111,7 +111,8 @@ class ReplicaGroup:
 
     def lacks_majority_without(self, logs: Sequence[PeerLog]) -> bool:
         """Return whether the other voters are short of a majority if the peers of `logs` are left out. During a
-        membership change, that must hold for both sets of voters. False if `logs` is empty."""
+        membership change, that must hold for both sets of voters. False if `logs` is empty; otherwise True if no disk
+        records the voters."""
         peers = {log.shape.peer for log in logs}
         return bool(peers) and all(2 * len(voters - peers) <= len(voters) for voters in self.voter_sets)
 

@@ -282,8 +282,8 @@ def _last_committed_unforked(history: GroupHistory, run: EntryRange) -> int:
 
 
 def _count_toward_tail_limit(row: Row) -> int:
-    """Return how much the entry `row` counts toward the `tail` limit: in the "page" form its number of keys, and
-    otherwise 1."""
+    """Return how much the entry `row` counts toward the `tail` limit: in the "page" form its number of keys (at least
+    1), and otherwise 1."""
     # The reader counts its tail in the same way, so that large batches cannot overfill the page.
     return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
 

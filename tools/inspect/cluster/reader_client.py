@@ -49,7 +49,8 @@ class Unreadable(Failure):
     """A peer's directory or address cannot be read.
 
     The message is a complete line, and `why` is the same without the place. The exit code is 1 if the contents are
-    damaged, and 3 if there is nothing to read or the reader itself has failed.
+    damaged, 2 if a running peer does not allow the query, and 3 if there is nothing to read or the reader itself has
+    failed.
     """
 
     def __init__(self, place: str | Path, why: str, code: int = EXIT_NEGATIVE) -> None:

@@ -286,8 +286,9 @@ class OpenPeer:
             yield PeerView(log, meta, state, machine)
 
     def begin_reads(self, stack: ExitStack) -> tuple[ReadTxn | None, ReadTxn]:
-        """Begin read transactions on log/ and state/ at the same moment, and return them in that order. The first is
-        None without a log. They stay open until `stack` is closed."""
+        """Begin read transactions on log/ and state/ at the same moment if possible (see
+        `MAX_CONSISTENT_VIEW_ATTEMPTS`), and return them in that order. The first is None without a log. They stay open
+        until `stack` is closed."""
         state = self.engines["state"]
         if "log" not in self.engines:
             return None, stack.enter_context(state.read())
@@ -370,7 +371,8 @@ def open_peer_with_log_or_state(directory: Path) -> AbstractContextManager[OpenP
 @contextmanager
 def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut: bool = False) -> Iterator[OpenPeer]:
     """Open both environments. An error in one of the `needed` kinds is raised. An error in another is recorded in
-    `without_log` or `without_state` of the result."""
+    `without_log` or `without_state` of the result, unless it is `TooNew` or a lack of resources, or neither environment
+    can be opened."""
     paths = _environment_paths(directory)
     with guard_against_start(paths.values()) as stopped, ExitStack() as stack:
         engines: dict[str, LmdbEngine] = {}
