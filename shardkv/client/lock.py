@@ -265,7 +265,7 @@ class _QueuePosition:
         self._key = key
         self._value = value
         self._is_connected = False
-        """Whether this waiter is waiting at a leader that has said that others are ahead of it."""
+        """Whether this waiter waits at a leader that has said that others are ahead, or its turn has come there."""
 
     async def ask(self) -> int | None:
         """Join the leader's queue, or refresh the place in it. Returns roughly how many waiters are ahead, or None if

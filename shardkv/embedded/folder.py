@@ -33,8 +33,7 @@ def is_store(folder: Path) -> bool:
 
 
 def check_store_path(folder: Path) -> None:
-    """Raise `Refused` if `folder` exists and holds something other than an embedded store, such as a cluster or
-    unrelated files."""
+    """Raise `Refused` if `folder` is a file, belongs to a cluster, or has unrelated files but no embedded store."""
     try:
         if not folder.exists():
             return

@@ -23,7 +23,7 @@ from shardkv.systems import boot_clock
 WAITER_STARVED_AFTER_S = 0.05
 """A queue gives way only to a waiter that has waited this long. Passing a lock to another process takes a poll."""
 YIELD_TO_OTHER_PROCESS_FOR_S = 0.1
-"""How long a queue leaves a free lock to another process's waiter. That process may be stopped."""
+"""The longest time that a queue leaves a free lock to another process's waiter. That process may be stopped."""
 
 _TICKET_KEY_BITS, _TICKET_TIME_BITS = 22, 40
 

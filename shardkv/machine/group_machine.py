@@ -320,7 +320,8 @@ class GroupMachine(VersionedMachine):
     def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: Summary, now_ms: int) -> list[Any]:
         """Start to serve the staged copy if its summary equals `wanted`, the source's summary. Returns the reply.
 
-        An incomplete copy gets RESUME. One that differs is dropped, so that it can be made again.
+        An incomplete copy gets RESUME. One that differs is dropped, up to `MAX_COPY_RESTARTS` times, so that it can be
+        made again.
         """
         # The copy lacks its last entries or, at a live position, may lack writes from before the freeze.
         if record.position < wanted.last or is_live_position(record.position):

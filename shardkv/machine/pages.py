@@ -63,7 +63,7 @@ def fill_page(
     rows: Iterable[tuple[bytes, bytes]], max_bytes: int, skip: int = 0, then: Iterable[tuple[bytes, bytes]] = ()
 ) -> Page:
     """Build a page from `rows`, as (key, stored row), followed by the sessions in `then`. It takes as many entries as
-    fit into `max_bytes`, but at least one.
+    fit into `max_bytes`, but at least one and at most `MAX_COPY_ROWS`.
 
     The first `skip` bytes of each key are left out.
     """

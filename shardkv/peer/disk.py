@@ -309,7 +309,7 @@ async def watch_disk(
       there is enough again.
     * `fatal`: called with the reason why the peer must end: a commit does not return, or the directory is gone. Then
       the function returns.
-    * `shrink`: called when shrinking an engine would free enough space.
+    * `shrink`: called during a shortage, when shrinking an engine would free enough space.
     * `before_look`: called before each check, for the caller's own checks.
     * `on_free`: called at each check with the bytes by which the engines can still grow.
     * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).

@@ -282,7 +282,7 @@ class _Host:
 
     def _renew_lost_locks(self) -> None:
         """Restart the replica if a lock file has been missing for two checks, since readers cannot see that its
-        databases are in use."""
+        databases are in use. A replica that has seen a fork is not restarted."""
         replica = self._replica
         has_lost_locks = replica.databases.have_lost_locks()
         # Wait for a second look: an `rm` or a `tar` may be on its way to the data files, and only open ones can be

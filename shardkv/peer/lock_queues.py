@@ -57,7 +57,8 @@ class _LockWaiter:
     number: int
     token: bytes
     since: float = 0.0
-    """When the waiter's open request arrived, or when its last one was answered."""
+    """When the waiter's open request arrived, or when its last one was answered. If its connection was gone by then,
+    this is `OFFER_TIMEOUT_S` earlier."""
     call: Call | None = None
     deadline: float = inf
 

@@ -327,8 +327,8 @@ class RaftReplica(Replica):
         return self._followers.all_answer(self._transport.reaches)
 
     async def lag(self) -> str:
-        """Return why this peer is not a caught-up voter, or "". A follower asks its leader, because its own commit
-        index cannot exceed its log."""
+        """Return why this peer is not a caught-up voter, or "". A voter that knows no leader gets "", too. A follower
+        asks its leader, because its own commit index cannot exceed its log."""
         state, gid = self.node.core.state, self.settings.gid
         if not state.membership.is_voter(state.me):
             return "it is a learner"
@@ -552,7 +552,7 @@ class RaftReplica(Replica):
 
 MAX_STATE_REBUILDS, STATE_REBUILD_WINDOW_S = 3, 60.0
 """The count and the time window for giving up: a peer ends if its state/ is found damaged this often within this many
-seconds."""
+seconds after its start, or after an earlier damage."""
 MIN_SHRINK_INTERVAL_S = 60.0
 """The shortest time between two restarts that shrink files."""
 

@@ -28,7 +28,7 @@ MAX_INLINE_COMMAND_BYTES = 64 << 10
 class CommandReader:
     """A parser that takes commands out of the bytes that a client sends. A command is a list of words. It arrives as a
     RESP array, or inline on one line. A command longer than `limit_bytes` is skipped, and becomes
-    `TOO_LONG_COMMAND_NAME`; from an unauthenticated client it is a protocol error.
+    `TOO_LONG_COMMAND_NAME`; if it is inline, or from an unauthenticated client, it is a protocol error.
 
     (The package hiredis does this ten times as fast. But it makes room for as many words as a client announces: 13
     bytes from an unauthenticated client cost 8 GB, and stopped the process for four seconds.)

@@ -31,7 +31,8 @@ def _release_lock(key: bytes, token: bytes) -> Action:
 
 
 def _renew_lock(key: bytes, token: bytes, ttl: bytes) -> Action:
-    """Make the action that resets the ttl of the lock `key` to `ttl` ms, if it still has the caller's `token`."""
+    """Make the action that resets the ttl of the lock `key` to `ttl` ms, if it still has the caller's `token`. A `ttl`
+    of 0 or less changes nothing."""
     steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := parse_integer(ttl)) > 0 else ()
     return Action((Transact((Check(key, value=token),), steps),), checks_held)
 
