@@ -22,8 +22,8 @@ from shardkv.store.engine import CannotOpen
 
 MAX_IN_MEMORY_BYTES = 8 << 20
 MAX_FREE_EXTENTS = 1 << 16
-"""The maximum number of free extents that are remembered for reuse. Further ones are forgotten, so that memory stays
-bounded."""
+"""The maximum number of free extents that are remembered for reuse. Beyond that, the oldest are forgotten, so that
+memory stays bounded."""
 END_OF_RUN_OFFSET = -1
 """The value that a run's last extent has in place of the offset of a next extent."""
 

@@ -37,12 +37,12 @@ class ReadOnlyShardRows(Protocol):
 
     def summary(self, shard: int) -> Summary:
         """Return the `Summary` of `shard`. Its `last` is the position of the last row, and `time_ms` is the shard's
-        time at this call, or 0 if no key expires. Its session fields are to be ignored."""
+        time at this call, which may be 0 if no key expires. Its session fields are to be ignored."""
         ...
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
-        """Return the rows of `shard` after the position `after`: as many as fit into `max_bytes`, but at least one if
-        any is left."""
+        """Return the next rows of `shard` after the position `after`: no more than fit into `max_bytes`, but at least
+        one if any is left. A page that is not full need not be the last."""
         ...
 
 
