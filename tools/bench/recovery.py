@@ -430,7 +430,7 @@ async def _move_under_load(
     """Move `shard` while `load` runs on the other shards, and return the figures of both.
 
     The load is measured from the start of the move for `alone_s`, the time that a move takes on an idle cluster. Under
-    load it takes longer, so the window contains no time after the move.
+    load it takes longer, so the window should contain no time after the move. But the window lasts at least 0.2 s.
     """
     moved: dict[str, float | None] = {}
 

@@ -177,8 +177,8 @@ def quick_plan() -> Plan:
 
 
 def standard_plan() -> Plan:
-    """Return a plan of about ten minutes, which varies one factor at a time around 64 clients, 128 B values, uniform
-    keys and one group."""
+    """Return a plan of about ten minutes, which mostly varies one factor at a time around 64 clients, 128 B values,
+    uniform keys and one group."""
     both = ("put", "get")
     loads = [replace(BASE_WORKLOAD, operation=operation) for operation in (*both, "95/5", "50/50")]
     loads += [

@@ -1,7 +1,7 @@
 """The running system, and what faults can do to its processes and its network.
 
 The arena remembers which members a fault may have killed. If any other member exits, that is a *finding*: a problem
-that fails the run.
+that fails the run. `Arena.is_finding` can make exceptions.
 """
 
 from __future__ import annotations

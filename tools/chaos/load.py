@@ -271,7 +271,7 @@ class HistoryWorkload(Workload):
 
     async def _judge_history(self) -> list[str]:
         """Run the checker on the history, and return a line for each problem. A history that it cannot decide counts as
-        a problem, and so does one without any successful operation."""
+        a problem, and so does one that has operations but no successful one."""
         self.verdict = await trio.to_thread.run_sync(judge, self._recorder.ops, self._model)
         wrong: list[str] = []
         if failed := [key.key.decode() for key in self.verdict.failed]:

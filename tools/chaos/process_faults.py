@@ -222,7 +222,7 @@ async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
 async def _check_expiry_across_outage(arena: Arena) -> AsyncIterator[None]:
     """Write a long-lived and a short-lived key before the block, which must take the shard groups away, and must last
     at least `EXPIRY_OUTAGE_S`. Afterwards, record a finding if the first has lost too much of its TTL, or the second
-    can still be read."""
+    can still be read although its shard has not moved."""
     controllers, brief, long = unproxied_controller_client(arena), b"{time}brief", b"{time}long"
     error = None
     try:

@@ -38,7 +38,8 @@ T = TypeVar("T")
 CHANGE_DEADLINE_S = 60.0
 QUERY_DEADLINE_S = 10.0
 SLOW_GROUP_WARNING_S = 2.0
-"""How long a group may take for a step of a change before the command warns that it is waiting for that group."""
+"""How long a group may take for a step of a change, other than "copy" and "recover", before the command warns that it
+is waiting for that group."""
 PROGRESS_REFRESH_S = 0.5
 """The interval at which the progress bar is redrawn."""
 

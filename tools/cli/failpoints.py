@@ -1,5 +1,5 @@
-"""`shardkv set_and_list_failpoints`, which lists and arms a running peer's failpoints: named points in the code at
-which it can be made to exit, sleep or fail."""
+"""`shardkv failpoints`, which lists and arms a running peer's failpoints: named points in the code at which it can be
+made to exit, sleep or fail."""
 
 from __future__ import annotations
 

@@ -121,8 +121,8 @@ def _explain_interruption(name: str, error: KeyboardInterrupt | Failure) -> None
 
 
 def add_dir_to_suggested_commands(text: str) -> str:
-    """Return `text` with the running command's --dir and --connect added to each `shardkv` command that it suggests in
-    backticks.
+    """Return `text` with the running command's --dir and --connect added to the `shardkv` commands that it suggests in
+    backticks, if they match `_SUGGESTED_COMMAND_PATTERN` and have neither option yet.
 
     Peers and libraries give advice without knowing these options, and a command pasted without them would act on
     ./shardkv-data.

@@ -1,8 +1,9 @@
 """The command `shardkv inspect`: the table of its subcommands, and the arguments and options that several of them
 share.
 
-The subcommands are in the other modules of this folder. Each has a separate process read the disk (`reader_client`),
-and prints the result. To add a subcommand, write it there and give it a line in `INSPECT_COMMAND_SECTIONS`.
+The subcommands are in the other modules of this folder. Each has a separate process read a peer's disk
+(`reader_client`), and prints the result. Backups are read in the command's own process. To add a subcommand, write it
+there and give it a line in `INSPECT_COMMAND_SECTIONS`.
 """
 
 from __future__ import annotations

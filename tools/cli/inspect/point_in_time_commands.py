@@ -24,7 +24,7 @@ from shardkv.tools.inspect.text.formatting import pluralize, quote_bytes
 def _open_cluster_at(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int | None) -> Iterator[ClusterAt]:
     """Yield the keys in the range `keys` of the cluster or backup in `paths`, as of the time `at`.
 
-    When the block ends, print the notes and limits, and exit with `PEER_UNREACHABLE` if the answer may be incomplete.
+    When the block ends, print the notes and limits, and exit with `EXIT_UNREACHABLE` if the answer may be incomplete.
     """
     with cluster_at(paths, resolve_time_option("--at", at, paths), keys, shards=shards) as found:
         yield found

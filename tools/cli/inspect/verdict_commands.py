@@ -131,7 +131,7 @@ def _verify_file(file: Path) -> Row:
 
 
 def _exit_code(found: Verdict, directories: list[Path]) -> int:
-    """Return the exit code for the verdict `found`: `EXIT_NEGATIVE` for a fault, `PEER_UNREACHABLE` if something was
+    """Return the exit code for the verdict `found`: `EXIT_NEGATIVE` for a fault, `EXIT_UNREACHABLE` if something was
     not checked, and otherwise 0.
 
     If `directories` are single peers and not a cluster, the peers that were not seen do not count as unchecked.

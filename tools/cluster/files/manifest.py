@@ -120,8 +120,8 @@ class Manifest(Tuning):
     lease_reads: bool = False
     keep_exports: int = 0
     redis: int = 0
-    """The local port on which the first peer of group 1 serves Redis clients, or 0 for none. Further peers use the
-    following ports, and each further group begins 10 ports later, so peers numbered 10 or higher get none."""
+    """The local port on which peer 0 of group 1 serves Redis clients, or 0 for none. Further peers use the following
+    ports, and each further group begins 10 ports later, so peers numbered 10 or higher get none."""
     source: str = ""
     """The identifier of the data that a new cluster is still being filled from (`shardkv.tools.cluster.old_keys`). It
     is "" if the cluster starts empty or already has all of that data."""
