@@ -468,7 +468,7 @@ async def behind_proxy(cluster: LocalCluster, layout: Layout, rng: Random | None
     """Put the peers of a cluster behind a proxy, in which each peer is a host with the peer's name. The cluster is
     created if it is new. Peers that are started inside the block use the proxy. A client needs a name of its own:
 
-        async with behind_proxy(cluster, layout) as proxy:
+        async with put_cluster_behind_proxy(cluster, layout) as proxy:
             await cluster.up(layout)
             async with shardkv.connect(cluster.manifest.controllers, routes=await proxy.join("client")) as kv: ...
 

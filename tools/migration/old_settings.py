@@ -44,8 +44,9 @@ def peer_paths(folder: Path, suffix: str = "") -> list[Path]:
 
 
 def read_old_manifest(folder: Path) -> Manifest | None:
-    """Read the old `cluster.toml` as a current `Manifest`, or return None if there is none. If the settings were
-    already upgraded before the data was gathered here, their tokens are kept."""
+    """Read the old `cluster.toml` as a current `Manifest`, or return None if there is none. Raise `SettingsError` if it
+    is missing although peers' settings files exist. If the settings were already upgraded before the data was gathered
+    here, their tokens are kept."""
     files = peer_paths(folder, ".toml")
     if not (folder / MANIFEST_FILE).exists():
         if files:

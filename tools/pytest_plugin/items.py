@@ -190,8 +190,8 @@ def format_repro_hint(item: pytest.Item, seed: int) -> str:
 
 
 def repro_command(item: pytest.Item, seed: int, points: str = "") -> str:
-    """Return the shell command that reruns the test with `seed`. `points`, if given, is its value for
-    `--sim-points`."""
+    """Return the shell command that reruns the test with `seed`. `points`, if given, is its value for `--sim-points`.
+    It is ignored outside a sweep, and in a cluster sweep's run that has a crash."""
     return (f"PYTHONHASHSEED={PYTHON_HASH_SEED} " if PYTHON_HASH_SEED else "") + shell.command(
         repro_argv(item, seed, points)
     )

@@ -108,8 +108,8 @@ def _shrink(
 
 
 def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan) -> str:
-    """Write the shrunk test to a new file, and return a report line that says how to run it, or why it could not be
-    written."""
+    """Write the shrunk test to a file of its own, replacing any of that name, and return a report line that says how to
+    run it, or why it could not be written."""
     name = f"{item.originalname}_seed_{seed}"
     path = file_of(item).with_name(f"{name}.py")
     try:

@@ -97,7 +97,7 @@ class Plan:
 
     def lines(self) -> list[tuple[str, str]]:
         """Return a pair for each source: which shards come from it, worded as the controllers store it, and what may be
-        lost as a result."""
+        lost as a result. Unless the change is `posted`, each group in `held` or `back` gets a pair too."""
         found = [(format_shard_source(shards, one.name), one.loss) for one, shards in self.by_source()]
         kept = self.held | self.back
         for gid in sorted(set(kept.values())) if self.posted is None else ():

@@ -77,8 +77,9 @@ class ClientSideController:
 class RemoteController:
     """A `ConfigChangeApi` that asks the controller peers, as in production.
 
-    Some changes are cancelled while their caller waits, and refused requests are sent again later. Each reply is
-    appended to `answers`.
+    Some changes are cancelled while their caller waits, and refused requests are sent again later. The results of
+    changes and cancels are appended to `answers`, with 0 for a change that was refused before it was posted. Replies to
+    resent requests are not.
     """
 
     def __init__(self, cluster: SimCluster, rng: Random, answers: list[ChangeReply]) -> None:

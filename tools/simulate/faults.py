@@ -78,8 +78,8 @@ def draw_faults(seed: int) -> list[SimFault]:
 
 
 async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[GroupAndPeer]) -> bool:
-    """Crash `peers`, and restart them after `seconds`. If group 0 is a single server, it sometimes crashes too. Return
-    whether the fault counts as having happened."""
+    """Crash `peers`, and restart them after `seconds` unless the faults have ended by then. If group 0 is a single
+    server, it sometimes crashes too. Return whether the fault counts as having happened."""
     store = nemesis.cluster.store
     server = isinstance(store, SimKvServer) and rng.random() < 0.3
     if server:

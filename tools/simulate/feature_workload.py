@@ -26,7 +26,7 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 LOCK_TTLS_S = (1.0, 3.0)
 """The two TTLs, in seconds, that the workload's locks choose from."""
 MAX_BRIEF_WATCHERS = 3
-"""How many watchers there are that repeatedly connect, read a few changes and stop."""
+"""The maximum number of watchers that repeatedly connect, read a few changes and stop."""
 
 
 class FeatureWorkload:

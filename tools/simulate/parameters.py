@@ -111,7 +111,8 @@ class SimParameters:
     """The role of a fuzz client, which sends random requests to random peers. A second fuzz client has no token. NOBODY
     means that there is neither."""
     wrong_addresses: bool
-    """Whether each group's address list also contains an address of another group."""
+    """Whether one address in each shard group's list is replaced by that of another group. This needs several groups
+    with several peers each."""
     upgrade: bool
     """Whether the cluster begins at `old_level`, and is upgraded during the faults."""
     old_level: int

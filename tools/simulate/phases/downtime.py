@@ -22,7 +22,7 @@ from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 RESTART_SCENARIO, SUSPEND_SCENARIO = "clocks are corrected before a full restart", "a group is suspended"
 DOWNTIME_SEED_SHARE = 0.5
-"""The probability that a seed has a downtime, either a restart or a suspension."""
+"""The probability that a seed draws a downtime, either a restart or a suspension."""
 
 LONG_TTL_KEY, SHORT_TTL_KEY = b"{time}long", b"{time}brief"
 LONG_TTL_S = 1000.0
@@ -34,7 +34,8 @@ class ExpiryBroken(AssertionError):
 
 
 def choose_downtime(seed: int) -> str:
-    """Return the kind of downtime that `seed` has: `RESTART_SCENARIO`, `SUSPEND_SCENARIO`, or "" for none."""
+    """Return the kind of downtime that `seed` draws: `RESTART_SCENARIO`, `SUSPEND_SCENARIO`, or "" for none. A world
+    that is very busy, or whose disks may be nearly full, skips it."""
     rng = sub_rng(seed, "trait", "downtime")
     return (
         rng.choice((RESTART_SCENARIO, RESTART_SCENARIO, SUSPEND_SCENARIO)) if rng.random() < DOWNTIME_SEED_SHARE else ""

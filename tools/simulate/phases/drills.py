@@ -179,7 +179,8 @@ async def stop_source_before_cleanup(context: DrillContext) -> bool:
 Drill = Callable[[DrillContext], Awaitable[bool]]
 
 THREE_GROUP_DRILLS: dict[str, Drill] = {"a source is switched off before it has deleted": stop_source_before_cleanup}
-"""The drills that need three groups. Few worlds have three, so each of them gets such a drill if it has no other."""
+"""The drills that need three groups. Few worlds have three, so each of them that reaches the drills gets such a drill
+if it has no other."""
 
 DRILLS: dict[str, Drill] = {
     "a shard is copied with wrong pages": send_corrupt_pages,

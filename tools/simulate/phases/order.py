@@ -231,7 +231,7 @@ PHASES: tuple[Phase, ...] = (
     _member_race,
     _peer_recovery,
 )
-"""The phases that follow the faults, in the order in which they run."""
+"""The phases that follow the faults, in the order in which they run. `FINAL_PHASES` come after them."""
 
 COSTLY_PHASES = frozenset((_drill, _downtime, _outages, _rebuild, _members))
 """The phases that cost most in the busiest worlds. They are skipped once the world has had twice its

@@ -19,8 +19,8 @@ from shardkv.tools.inspect.text.formatting import format_position
 
 Facts = dict[str, str]
 MAX_UNABRIDGED_CHARS = 50
-"""The length up to which `abridge_to_differences` leaves values unabridged, because they can be compared at a
-glance."""
+"""The length up to which a value can be compared at a glance. `abridge_to_differences` leaves both values unabridged if
+either is that short."""
 _BRACKETED_LIST_PATTERN = re.compile(r"(?P<name>\w+ \[|\()(?P<items>(?:'[^']*'|[^]')])*)")
 """A list in brackets with the word before it, or one in parentheses. A quoted address may have brackets of its own."""
 

@@ -143,7 +143,7 @@ class CrashTest:
     def _run_program(
         self, who: str, injector: Injector | None, names_lines: bool, handle: _TraceHandle
     ) -> list[object]:
-        """Run `setup` and the action, or else the recovery, depending on `label`. This is called inside the fork.
+        """Run `setup` and the action, or else the recovery, depending on `who`. This is called inside the fork.
 
         Return five items: which of the check's variables the run has changed, what it raised after a fault, what could
         not be tested, the times of the files after `setup`, and remarks on the buffered writes that were not tried.

@@ -36,7 +36,7 @@ class Entry(NamedTuple):
     inode: int
     mode: int | None = None
     times_ns: tuple[int, int] | None = None
-    """The times of the file's last access and last change, in nanoseconds."""
+    """The times of the file's last access and last modification, in nanoseconds."""
 
 
 Tree = dict[str, Entry]

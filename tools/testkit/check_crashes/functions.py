@@ -155,6 +155,7 @@ class ForkFailure(NamedTuple):
         """Rebuild the exception in the test's process, with the fork's traceback as a note.
 
         It has the original class, or else the nearest base class that can be constructed from a message alone.
+        `Misuse`, `SystemExit` and `BaseException` are passed over, and the last resort is `RuntimeError`.
         """
         kinds = [BaseException]
         for kind in kinds:

@@ -26,7 +26,8 @@ from shardkv.tools.testkit.history.history import FOREVER, KV_OP_NAMES, NOT_TOLD
 from shardkv.tools.testkit.history.search import KeyVerdict, Verdict, format_headline, format_reasons
 
 MAX_OPS_DRAWN_PER_KEY = 60
-"""The maximum number of a key's operations that are drawn around the failure."""
+"""The maximum number of a key's operations in the window that is drawn around the failure. Wrong operations outside the
+window are drawn in addition."""
 MAX_KEYS_SHOWN = 5
 MAX_TEXT_LENGTH = 240
 """The length above which an operation's text is shortened."""

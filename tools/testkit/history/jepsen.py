@@ -68,7 +68,7 @@ class EventConverter:
         """The names of the processes whose events were skipped because they are not clients. The nemesis is not
         listed."""
         self.unused: set[str] = set()
-        """The names of the events' fields that the conversion has ignored."""
+        """The names of the fields in clients' events that are not in `KNOWN_EVENT_FIELDS`, and were ignored."""
         self._model = model
         self._by_key = by_key
         self._running: dict[str, int] = {}

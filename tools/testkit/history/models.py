@@ -36,7 +36,7 @@ def _reject_unexpected_answer(op: Op) -> Op:
 
 def _check_answer_type(op: Op, kinds: tuple[type, ...], words: str) -> Op:
     """Return `op`. Raises `ValueError` if it succeeded with an answer of a type outside `kinds`, which `words`
-    describes."""
+    describes. None and `NOT_TOLD` always pass."""
     if op.result == "ok" and op.answer not in (NOT_TOLD, None) and not isinstance(op.answer, kinds):
         raise ValueError(f"the answer of {op.op} is {words}, not {op.answer!r:.40}")
     return op

@@ -71,8 +71,8 @@ class MirroringWatcher:
         self._from_the_start, self._before_reset = not self.position, {}
 
     async def step(self) -> None:
-        """Wait for the watch's next change, and apply it to the copy. Raises `RecipeBroken` if the watch was reset
-        needlessly."""
+        """Wait for the watch's next change, and apply it to the copy. Raises `RecipeBroken` if a watch that began
+        without a saved position was reset needlessly."""
         assert self._watch is not None
         change = await anext(self._watch)
         if change.reset:
@@ -102,7 +102,8 @@ class MirroringWatcher:
                     await self.step()
 
     async def follow(self, rng: Random) -> None:
-        """Apply changes forever, with occasional random pauses. Raises `RecipeBroken` if the watch misses a delete."""
+        """Apply changes forever, with occasional random pauses. Raises `RecipeBroken` if a watch that began without a
+        saved position misses a delete."""
         while True:
             await self.step()
             # Within one answer the new item may come before the delete of the old one.

@@ -147,7 +147,7 @@ def open_checker_pool(make_check: Callable[[], StateChecker], name: str, jobs: i
 
 
 RANDOM_STATES_PER_CUT = 8
-"""The number of random ("mixed") states to try at each cut."""
+"""The number of random ("mixed") states to try at each cut with more than two unsynced units."""
 LOSSLESS_STATES_PER_ROUND = 6
 """How many states of the kind "all" `prioritize_states` takes for every one state of each other kind."""
 
@@ -179,7 +179,8 @@ class CrashStateId:
         """Return which version of each unsynced unit survives in this state. `disk` must have been replayed up to
         `cut`.
 
-        Raises `ValueError` if there is no such state.
+        Raises `ValueError` if `number` is too large for a "lost", "only" or "short" state. Other kinds accept any
+        number.
         """
         units = disk.loss_units()
         if self.kind in ("lost", "only") and not self.number < len(units):
