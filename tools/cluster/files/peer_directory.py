@@ -118,7 +118,8 @@ def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
     the disk.
 
     Raises `CannotOpen` if the file has the higher incarnation, which means that this disk was given up, or if the file
-    belongs to another shard group with the same number.
+    belongs to another shard group with the same number. An incarnation that `settings.may_have` allows is accepted in
+    any case.
     """
     own = own_incarnation(settings)
     if own is None or own == settings.incarnation:
