@@ -24,8 +24,8 @@ HIDDEN_DETAIL_EVENT_KINDS = ("pre-candidate", "candidate", "vote", "follow", "mo
 """The timeline leaves out these kinds of events, because they would drown the others. `shardkv inspect timeline` shows
 them."""
 HIDDEN_EXIT_EVENT_KINDS = ("crash", "stop", "error", WIPE_EVENT_KIND)
-"""The kinds of events about a peer's exit or wipe. The timeline leaves them out if the test caused them, because the
-test's step already says the same."""
+"""The kinds of events about a peer's exit or wipe. The timeline leaves them out, because a step of the test says the
+same. An exit that no step caused is shown only as an event with `UNPLANNED_CRASH_CAUSE`."""
 SHOWN_SETUP_EVENT_KINDS = ("leader", "in-force")
 """Only these kinds of events are shown from the time before the cluster was ready."""
 

@@ -45,8 +45,8 @@ async def replace_watched_key(kv: Client, rng: Random) -> None:
 
 
 async def overflow_watch_history(kv: Client) -> None:
-    """Write and delete more unwatched keys than a peer's history of recent changes holds. That takes ten log
-    entries."""
+    """Write and delete unwatched keys, making more changes than a peer's history of recent changes holds. That takes
+    ten log entries."""
     keys = [b"f%s%d" % (WATCHED_KEY_PREFIX, number) for number in range(KEYS_PER_FLOOD_TXN)]
     for _ in range(MAX_RECENT_CHANGES // (2 * KEYS_PER_FLOOD_TXN) + 1):
         await kv.txn(*[txn.put(key, b"") for key in keys])
