@@ -1,7 +1,7 @@
 """One turn of the part `bulk` of `tests.measure.compare`, in a process of its own. Prints the figures of each step as
 JSON.
 
-`python -m tests.measure.compare_bulk ours|etcd DIRECTORY_ARGUMENT MB VALUE_BYTES CALM_S`
+`python -m tests.measure.compare_bulk ours|etcd DIRECTORY MB VALUE_BYTES CALM_S`
 
 Each step is timed as its user sees it, with the start of its commands. etcd moves no shards, so our move stands beside
 its new member, although that makes one copy and a move three.

@@ -1,7 +1,7 @@
 """The program that is recorded for `store`: an environment is made, and used through its writer, by a script from a
 seed.
 
-`python -m tests.powercut.store_load DIRECTORY_ARGUMENT MARKS SEED [PLANTED]`
+`python -m tests.powercut.store_load DIRECTORY MARKS SEED [PLANTED]`
 
 Marks: `created`, then `begun N` when commit N is handed over and `acknowledged N` when it was reported durable. PLANTED
 names a bug of `tests.powercut.planted`, which this process then has.

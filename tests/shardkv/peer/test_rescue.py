@@ -149,7 +149,7 @@ async def test_no_second_process_starts_from_old_files_beside_one_that_is_about_
 
 @pytest.mark.linux("open file description locks")
 def test_a_start_does_not_wait_for_an_flock_on_its_directory(tmp_path):
-    """As in `flock DIRECTORY_ARGUMENT shardkv serve`."""
+    """As in `flock DIRECTORY shardkv serve`."""
 
     def hold_twice():
         with try_hold_directory_exclusively(tmp_path) as first, try_hold_directory_exclusively(tmp_path) as second:

@@ -1,4 +1,4 @@
-"""Plays Kubernetes for docs/examples/kubernetes: `python -m tests.tools.cluster.pods BROWSER_EVENT_NAMES FOLDER`, as
+"""Plays Kubernetes for docs/examples/kubernetes: `python -m tests.tools.cluster.pods STORY FOLDER`, as
 PID 1 of new namespaces for processes, mounts and the network. So nothing outside is changed or reached, and all pods
 end with it.
 
