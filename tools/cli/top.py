@@ -282,6 +282,7 @@ def _format_number(value: float | None) -> str:
 def _format_size(value: float | None) -> str:
     if value is None:
         return ""
+    value = float(f"{value:.3g}")  # round first, or 999.9 would be shown as 1e+03
     for unit in ("", "k", "M"):
         if value < 1000:
             return f"{value:.3g}{unit}"

@@ -53,6 +53,7 @@ def _css_colour(colour: Colour) -> str:
 
 def number(value: float) -> str:
     """Format `value` with three significant digits: 0.123, 45.6, 7.89k, 1.2M."""
+    value = float(f"{value:.3g}")  # round first, or 999.9 would be shown as 1e+03
     for scale, suffix in ((1e6, "M"), (1e3, "k")):
         if abs(value) >= scale:
             return f"{value / scale:.3g}{suffix}"

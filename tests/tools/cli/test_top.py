@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cli.top import Frame, Sample, build_frame, render_frame
+from shardkv.tools.cli.top import Frame, Sample, _format_size, build_frame, render_frame
 
 
 def row(gid: int, peer: int, applied: int, **fields: Any) -> dict[str, Any]:
@@ -86,3 +86,7 @@ def test_nobody_leads_and_nobody_knows_of_a_change() -> None:
 def test_no_cluster_is_one_line() -> None:
     done = CliRunner().invoke(cli, ["top", "--dir", "no-such-cluster"])
     assert done.exit_code == 2 and "there is no cluster here" in done.output
+
+
+def test_a_size_that_rounds_up_to_a_thousand_gets_the_next_unit():
+    assert [_format_size(value) for value in (999.4, 999.9, 999_900)] == ["999", "1k", "1M"]

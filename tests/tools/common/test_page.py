@@ -27,6 +27,7 @@ from shardkv.tools.common.page import (
     role_spans,
     svg,
 )
+from shardkv.tools.common.page import number as format_number
 from tests.support.chromium import chromium
 from tests.tools.page_contents import DrawnSpan, PageContents
 
@@ -204,3 +205,7 @@ def test_a_browser_can_search_show_a_moment_and_fold_many_lanes(tmp_path: Path) 
         tab.open(tmp_path / "crowd.html")
         assert tab.value("all('.group:not(.folded)').map((one) => one.dataset.group)") == ["group 12"]
         assert tab.value("groups[12].offsetTop < groups[0].offsetTop && by('chart').scrollHeight < 450")
+
+
+def test_a_number_that_rounds_up_to_a_thousand_gets_the_next_suffix():
+    assert [format_number(value) for value in (999.4, 999.9, 999_900, 1234)] == ["999", "1k", "1M", "1.23k"]
