@@ -124,7 +124,9 @@ def follow(page: str, folder: Path, program: str) -> subprocess.CompletedProcess
         for node in ast.parse(change).body:
             first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
             file.write_text(changed(file.read_text(), "\n".join(change.splitlines()[first - 1 : node.end_lineno])))
-    ((name, section, item),) = re.findall(r'in `SECTIONS` in `(\S+)`, in the section (".*"):\n`(.*)`', page)
+    ((name, section, item),) = re.findall(
+        r'in `INSPECT_COMMAND_SECTIONS` in `(\S+)`, in the section (".*"):\n`(.*)`', page
+    )
     file = folder / "shardkv" / name
     file.write_text(file.read_text().replace(f"{section}: {{", f"{section}: {{{item}"))
     variables = {**os.environ, "PYTHONPATH": str(folder)}

@@ -118,7 +118,7 @@ BUGS = [  # the story, the arguments of `LoggingGroup.write`, a function, a part
     (expires_on_time, COMPLETE, _KeyTracker.may_concern, "self.key in entry.data", "False"),
     (expires_on_time, COMPLETE, _KeyTracker.may_concern, ">= self.due_ms", "> self.due_ms"),
     (expires_on_time, COMPLETE, _KeyTracker.replay_entry, "self.track_expiry(player)", "pass"),
-    (expires_on_time, AFTER_A_SNAPSHOT, key_operations._try_key_history_once, "subject.track_expiry(step)", "pass"),
+    (expires_on_time, AFTER_A_SNAPSHOT, key_operations._try_key_history_once, "tracker.track_expiry(step)", "pass"),
     (expires_while_the_clock_is_behind, COMPLETE, _KeyTracker.track_expiry, "due_ms > player.time_ms", "True"),
     (comes_back_with_a_later_time, COMPLETE, _KeyTracker.track_expiry, "player.record(self.shard).ahead_ms", "0"),
     (comes_back_with_a_later_time, COMPLETE, _KeyTracker.may_concern, "not _has_only_client_commands(entry)", "False"),
@@ -126,11 +126,11 @@ BUGS = [  # the story, the arguments of `LoggingGroup.write`, a function, a part
         waits_for_the_removals_of_other_shards,
         COMPLETE,
         Replay.apply_operation,
-        "player.record(self._shard).rows != rows",
+        "replayer.record(self._shard).rows != rows",
         "False",
     ),
     (need_not_wait_for_deleted_keys, AFTER_A_SNAPSHOT, Replay.apply_operation, "if has_more or", "if"),
-    (keeps_a_shard_that_has_keys, COMPLETE, Replay.apply_operation, "command.gid == NOBODY", "False"),
+    (keeps_a_shard_that_has_keys, COMPLETE, Replay.apply_operation, "command.gid == NO_OWNER_GID", "False"),
 ]
 
 
