@@ -23,7 +23,8 @@ T = TypeVar("T")
 
 
 def only_async_with(call: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
-    """Decorate `call` so that using it without `async with` raises an error that suggests that, or `shardkv.NAME_sync`.
+    """Decorate `call` so that a plain `with` on its result, or access to a client's attribute, raises an error that
+    suggests `async with` or `shardkv.NAME_sync`.
 
     Python's own message would only name an internal class.
     """

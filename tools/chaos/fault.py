@@ -34,8 +34,8 @@ class FaultKind(Enum):
 PAIRABLE_FAULT_KINDS = (FaultKind.KILL, FaultKind.PARTITION, FaultKind.DISK)
 
 InjectFault = Callable[[Arena, Random], AbstractAsyncContextManager[str]]
-"""A function that returns a fault's context manager. Entering that injects the fault, and yields a text that says which
-members it hit and how."""
+"""A function that returns a fault's context manager. Entering that injects the fault, and yields a short text with its
+details, such as the members that it hit or its strength."""
 
 
 @dataclass(frozen=True)
