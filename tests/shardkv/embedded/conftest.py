@@ -11,7 +11,7 @@ import shardkv
 
 OTHER = """
 import os, resource, shutil, signal, sys, time, shardkv
-from shardkv.peer.kvsrv import CLIENT_WRITE_FAILPOINTS
+from shardkv.peer import kvsrv
 from shardkv.store.failpoints import arm
 kv = shardkv.open_sync(sys.argv[1], shared=True, deadline_s=60)
 for line in sys.stdin:
@@ -33,7 +33,7 @@ class Other(subprocess.Popen):
         return ast.literal_eval(self.stdout.readline())
 
     def stop_in_a_commit(self, key):
-        self("CLIENT_WRITE_FAILPOINTS.commit.set('stops', lambda: signal.raise_signal(signal.SIGSTOP))")
+        self("kvsrv.CLIENT_WRITE_FAILPOINTS.commit.set('stops', lambda: signal.raise_signal(signal.SIGSTOP))")
         self.send(f"kv.put({key!r}, b'')")
         assert os.WIFSTOPPED(os.waitpid(self.pid, os.WUNTRACED)[1])
 
