@@ -135,11 +135,11 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.serve import main
 committed = LmdbEngine._commit
 def commit(self, *args):
-    before = self._over
+    before = self._fence_reason
     try:
         committed(self, *args)
     except Exception:
-        self._over = before
+        self._fence_reason = before
         time.sleep({TRIGGER_WAIT_S + 1})  # or the gap in its log may end it, as if the error had done that
 LmdbEngine._commit = commit
 sys.exit(main(sys.argv[1:]))
