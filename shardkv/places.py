@@ -149,7 +149,8 @@ def read_remaining_keys_advice(directory: Path) -> str:
     return f"Keep a copy of {directory}: its state/ may have newer keys than any backup, and `{scan}` reads them"
 
 
-class ControllerAddresses(tuple[str, ...]):
+# The pickles of clients name this class, so it must keep its name and its module.
+class Contacts(tuple[str, ...]):
     """Where to look for the controllers: addresses from a file that may be old, or from a command line. `others` are
     the group and the address of the file's other peers: these can tell where the controllers are now."""
 
@@ -163,7 +164,7 @@ def read_controllers_and_cluster_id(folder: Path) -> tuple[tuple[str, ...], byte
     try:
         match read_toml(folder / MANIFEST_FILE):
             case {"cluster": str(cluster), "groups": {"0": {"addresses": listed}, **groups}}:
-                contacts = ControllerAddresses(address_list(listed))
+                contacts = Contacts(address_list(listed))
                 contacts.others = list(_listed_peers(groups))
                 return contacts, bytes.fromhex(cluster)
         raise ValueError("`cluster` or `groups.0.addresses` is missing")

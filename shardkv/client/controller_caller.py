@@ -36,7 +36,7 @@ from shardkv.client.router import (
     decode_routing_reply,
 )
 from shardkv.errors import Refused, Unavailable
-from shardkv.places import ControllerAddresses
+from shardkv.places import Contacts
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, RpcClient, WrongServer
 from shardkv.wire.codes import Code
@@ -82,10 +82,10 @@ class ControllerCaller(GroupCaller):
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], *, rng: Random) -> None:
         super().__init__(rpc, 0, addresses, rng=rng)
-        listed = addresses.others if isinstance(addresses, ControllerAddresses) else ()
+        listed = addresses.others if isinstance(addresses, Contacts) else ()
         self.peers: Callable[[], Sequence[tuple[int, str]]] = lambda: listed
         """A function that returns the group and the address of other peers of the cluster."""
-        self._is_unsure = isinstance(addresses, ControllerAddresses)
+        self._is_unsure = isinstance(addresses, Contacts)
         """Whether the addresses come from a file or a command line, and may not be those of controllers."""
         self._guides: set[str] = set()
         """The given addresses at which a peer of a shard group has named the controllers."""

@@ -15,7 +15,7 @@ from shardkv.places import (
     CA_FILE,
     DEFAULT_CLUSTER_DIR,
     TOKEN_FILE,
-    ControllerAddresses,
+    Contacts,
     read_controllers_and_cluster_id,
 )
 from shardkv.raftlog.net.access import REDACTED_TOKEN, Token, redact_tokens
@@ -118,8 +118,8 @@ def _resolve_cluster(where: Where, options: Options) -> tuple[tuple[str, ...], O
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None
     try:
-        # `ControllerAddresses` also list other peers that can name the controllers. `address_list` would drop those.
-        addresses = where if isinstance(where, ControllerAddresses) else address_list(where)
+        # `Contacts` also list other peers that can name the controllers. `address_list` would drop those.
+        addresses = where if isinstance(where, Contacts) else address_list(where)
     except ValueError:  # no address, so it may be the cluster's directory
         if not isinstance(where, str | os.PathLike):
             raise

@@ -16,7 +16,7 @@ from shardkv.client.router import ROUTING_REFRESH_INTERVAL_S
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
 from shardkv.peer.standing import ControllerCheckIn, Retired, StoredEpochAndShardUse
-from shardkv.places import ControllerAddresses
+from shardkv.places import Contacts
 from shardkv.raftlog.net.base import TurnedAway
 from shardkv.tools.simulate.duplicate_group import start_duplicate_group
 from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
@@ -260,7 +260,7 @@ def test_a_client_with_an_old_file_finds_the_controllers_through_the_other_peers
     async def body(world):
         cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
         await cluster.client().put("key", b"value")
-        contacts = ControllerAddresses(["gone"])
+        contacts = Contacts(["gone"])
         contacts.others = [(1, address) for address in cluster.group(1)._addresses]
         kv = make_client(cluster.controller_client()._group.rpc, contacts, Random(1))
         assert (await kv.get("key")).value == b"value"
@@ -286,7 +286,7 @@ async def test_a_refusal_stays_the_cause_while_other_peers_are_asked(autojump_cl
             await trio.sleep(0.01)
             raise TurnedAway("another authority")
 
-    contacts = ControllerAddresses(["controller:1"])
+    contacts = Contacts(["controller:1"])
     contacts.others = others
     with pytest.raises(Unavailable, match="were refused") as caught:
         await api.ControllerClient(Refusing(), contacts).query(deadline_s=3)
@@ -296,7 +296,7 @@ async def test_a_refusal_stays_the_cause_while_other_peers_are_asked(autojump_cl
 @pytest.mark.medium
 def test_controllers_that_other_peers_name_are_compared_before_a_call():
     async def body(old, new):
-        contacts = ControllerAddresses(["gone"])
+        contacts = Contacts(["gone"])
         contacts.others = [(gid, old.group(gid)._addresses[0]) for gid in (2, 1)]
         old.group(1)._controllers, old.group(2)._controllers = new.controllers, old.controllers
         num = (await new.controller_client().query()).num

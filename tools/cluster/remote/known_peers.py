@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from shardkv.places import ControllerAddresses
+from shardkv.places import Contacts
 from shardkv.raftlog.net.access import Token
 from shardkv.tools.cluster.files.manifest import Manifest
 
@@ -44,7 +44,7 @@ class KnownPeers:
     def contacts(self) -> tuple[str, ...]:
         """The addresses from which a client finds the controllers. Retired groups are left out: they may point to old
         controllers."""
-        contacts = ControllerAddresses(self.seeds or self.listed[0].values())
+        contacts = Contacts(self.seeds or self.listed[0].values())
         gids = sorted(self.listed.keys() - self.retired - {0})
         contacts.others = [(gid, address) for gid in gids for address in self.listed[gid].values()]
         return tuple(contacts) if self.local else contacts
