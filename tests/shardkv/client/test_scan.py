@@ -58,7 +58,7 @@ def test_a_scan_gives_all_keys_in_order_reads_no_page_twice_and_holds_few(
 ) -> None:
     expired = frozenset(key for key, (_, is_over) in keys.items() if is_over)
     shards = Shards([sorted(key for key in keys if keys[key][0] == shard) for shard in range(3)], page_rows, expired)
-    with patch.multiple(scan, MERGE_ROWS=0, SHARD_ROWS=step_rows):
+    with patch.multiple(scan, MAX_ROWS_PER_MERGE=0, MIN_MERGE_ROWS_PER_SHARD=step_rows):
         assert trio.run(shards.scan, limit) == sorted(keys.keys() - expired)[:limit]
     assert len({asked[1:] for asked in shards.asked}) == len(shards.asked)
     assert shards.most_held <= 3 * 1.5 * page_rows
