@@ -165,7 +165,7 @@ IN_A_REPORT = """
 import signal
 
 def pytest_runtest_makereport(item, call):
-    if call.when == "call" and str(item._shardkv_state.play) == "2:lost":
+    if call.when == "call" and str(item._shardkv_state.sweep_run) == "2:lost":
         signal.raise_signal(signal.SIGALRM)
 """
 
