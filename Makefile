@@ -34,7 +34,8 @@ NEW_VERSION := 3.14
 # `make test-release` also runs them on the versions in between.
 OTHER_VERSIONS := 3.12 3.13
 NEW_PYTHON_TESTS := $(addprefix tests/tools/testkit/world/test_,files.py crashes.py asyncio.py asyncio_libraries.py) \
-	$(addprefix tests/shardkv/client/test_,interrupts.py life.py) $(addprefix tests/tools/testkit/check_crashes/test_,forks.py interrupts.py)
+	$(addprefix tests/shardkv/client/test_,interrupts.py process_lifecycle.py) \
+	$(addprefix tests/tools/testkit/check_crashes/test_,forks.py interrupts.py)
 
 # Keep compiled modules, also where the environment says otherwise: tests start hundreds of Python processes.
 export PYTHONDONTWRITEBYTECODE :=
