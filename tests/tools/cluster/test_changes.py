@@ -73,6 +73,34 @@ async def test_a_rerun_does_not_begin_again_what_was_cancelled(cluster, client) 
     assert (await client.status())["next"] == 2
 
 
+def end_change_2_before_the_status_call(cluster: SimCluster, client: ControllerClient) -> None:
+    """A command then sees change 2 running in its first call, and finished in its second."""
+    status = client.status
+
+    async def late_status(**options):
+        assert (await client.routing()).next is not None
+        cluster.group(2).start(0)
+        while (await client.query()).num < 2:
+            await trio.sleep(0.1)
+        return await status(**options)
+
+    client.status = late_status
+
+
+@while_group_2_leaves
+async def test_a_request_after_a_cancel_is_carried_out_if_the_cancelled_change_ends_just_then(cluster, client) -> None:
+    await client.cancel()
+    end_change_2_before_the_status_call(cluster, client)
+    assert await request_change_and_wait(leave_goal(client, 2)) == 3
+    assert set((await client.query()).groups) == {1}
+
+
+@while_group_2_leaves
+async def test_a_rerun_succeeds_if_the_change_of_the_first_run_ends_just_then(cluster, client) -> None:
+    end_change_2_before_the_status_call(cluster, client)
+    assert await request_change_and_wait(leave_goal(client, 2)) == 2
+
+
 @while_group_2_leaves
 async def test_a_removal_that_the_next_change_undoes_is_no_success(cluster, client) -> None:
     with pytest.RaisesGroup(pytest.RaisesExc(Refused, match="a later change undoes")):

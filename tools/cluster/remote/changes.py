@@ -139,13 +139,19 @@ async def request_change_and_wait(goal: Goal, deadline_s: float = CHANGE_DEADLIN
 
 
 async def _running_change_for(goal: Goal, deadline_s: float) -> int:
-    """Return the number of the running change if it leads to `goal`, or else 0."""
+    """Return the number of the running change if it leads to `goal` and is not cancelled, or else 0."""
     routing = await goal.client.routing(deadline_s=deadline_s)
     if routing.next is None or goal.holds_in(routing.current) or not goal.holds_in(routing.next):
         return 0
     if goal.addresses and set(goal.addresses).isdisjoint(routing.addresses.get(goal.gid, ())):
         return 0  # another group with this number
-    return 0 if (await goal.client.status(deadline_s=deadline_s))["cancelled"] else routing.next.num
+    num, status = routing.next.num, await goal.client.status(deadline_s=deadline_s)
+    if status["current"] < num:
+        return 0 if status["cancelled"] else num
+    # The change has ended between the two calls, so only its recorded outcome shows whether it was cancelled.
+    (past,) = await goal.client.history(num, num, deadline_s=deadline_s)
+    state, _, _ = await goal.client.request_state(past.request, deadline_s=deadline_s)
+    return 0 if state is RequestState.CANCELLED else num
 
 
 async def _wait_for_change(goal: Goal, num: int, deadline_s: float) -> int:
