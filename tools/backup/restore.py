@@ -163,7 +163,8 @@ async def publish_config(
     """Put `config`, a first configuration whose shards are installed, in force.
 
     `begun` is the time of the backup as text, or "" if the shards are not from a backup. Raises `Refused` if the
-    cluster already has another configuration.
+    cluster already has a configuration with a lower number, other than 0. One with the same or a higher number stays in
+    force.
     """
     for gid, addresses in groups.items():
         if set(addresses) != set(
@@ -194,7 +195,8 @@ async def finish_import_from_exports(
     """Finish an import from exports: skip to a configuration number that fits `floor`, and raise the floor of each of
     `groups`.
 
-    `exported` is the number of the last change in the exports. It waits for a running change to end. Raises `Refused`.
+    `exported` is the number of the last change in the exports. Before it skips, it waits for a running change to end.
+    Raises `Refused`.
     """
     state = await controller.read_state()
     if exported and not state.current.num and state.running is None:
@@ -211,7 +213,7 @@ async def _skip_to_config_number(
     controller: Controller, num: int, make: Callable[[ShardConfig], ShardConfig], text: str, wall_ms: Callable[[], int]
 ) -> None:
     """Put the configuration `make(current)` in force under the number `num`, as a repair that moves no shards (see
-    `shardkv.ctrler.repairs`). `text` describes the repair.
+    `shardkv.ctrler.repairs`). `text` describes the repair. Do nothing if the cluster has reached `num` already.
 
     The cluster's controllers would finish the change too, but only at their next poll.
     """

@@ -51,8 +51,8 @@ def default_temp_folder() -> str:
 
 
 class RunFile:
-    """A temporary file that stores runs of pages. It is in `folder`, by default in TMPDIR or /var/tmp, and `size` is
-    its length.
+    """A temporary file that stores runs of pages. It is in `folder`, by default in `default_temp_folder()`, and `size`
+    is its length.
 
     Its methods raise `CannotOpen` if the file cannot be written or read, as when the disk is full.
     """

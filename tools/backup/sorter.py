@@ -1,8 +1,8 @@
 """An external merge sort that redistributes pages of rows into any number of shards, with bounded memory.
 
 The rows come in *runs*: the pages of one old shard, in order. A new shard may have rows from many runs, and a move
-needs them in order. So these runs are merged, a few at a time. If the number of shards is unchanged, pages come out as
-they went in.
+needs them in order. So these runs are merged, a few at a time. If the number of shards is unchanged, nothing needs to
+be merged.
 
 The pages are kept in a temporary file (`shardkv.tools.backup.runs`). It takes as much space as they do in a backup, and
 up to 23 bytes more for each part that a page is split into.
@@ -61,8 +61,8 @@ class Sorter:
     """An external sorter of rows into `shards` shards. Call `split` and `add` for each page, then `merge`, and then
     read with `summary` and `page`.
 
-    It keeps the shards in `only`, by default all. Its temporary file is in `folder`, by default in TMPDIR or /var/tmp,
-    and it raises `CannotOpen` if there is no room for it.
+    It keeps the shards in `only`, by default all. Its temporary file is in `folder`, by default in
+    `default_temp_folder()`, and it raises `CannotOpen` if there is no room for it.
     """
 
     def __init__(self, shards: int, only: Collection[int] | None = None, folder: Path | None = None) -> None:

@@ -56,7 +56,7 @@ def checked_rows(keys: ReadOnlyShardRows, shard: int, shards: int) -> Iterator[R
 
 
 class EmptyShards:
-    """An `ReadOnlyShardRows` in which every shard is empty."""
+    """A `ReadOnlyShardRows` in which every shard is empty."""
 
     def summary(self, shard: int) -> Summary:
         """Return the summary of an empty shard."""
@@ -68,7 +68,7 @@ class EmptyShards:
 
 
 class PeerStateShardRows:
-    """An `ReadOnlyShardRows` that reads from a `view` of a peer's state.
+    """A `ReadOnlyShardRows` that reads from a `view` of a peer's state.
 
     Ask only for shards that the peer serves or has frozen, and keep the view open. `time_ms` returns the current time
     by the clock of the peer's group.

@@ -9,7 +9,7 @@ two parts:
   gaps between two answered queries that are longer than `OUTAGE_THRESHOLD_S`.
 
 The faults are: `nobody` (no fault); `follower` or `leader`, which is killed with -9 and stays down; and `rolling`, in
-which one peer after another is killed and restarted. A single server has no follower, and is restarted
+which one peer after another is killed and restarted. A single server has no follower, and with `leader` it is restarted
 `SINGLE_SERVER_DOWN_S` after its kill, because nothing can go on without it. The unreliable network drops one frame in
 ten, and delays and reorders the others, on every link from or to a controller peer. Links among shard groups and their
 clients are not affected.
@@ -63,7 +63,7 @@ OUTAGE_THRESHOLD_S = {"reliable": 0.05, "unreliable": 0.5}
 """For each kind of network, the longest gap between two answered queries that does not count as downtime. A lost frame
 costs the client 0.1 s, and is not an outage."""
 SINGLE_SERVER_DOWN_S = 1.0
-"""How long a killed single server stays down before it is restarted."""
+"""How long a single server stays down with the fault `leader`."""
 ROLLING_RESTART_STEP_S = 0.7
 """How long a rolling restart leaves each peer down, and then how long all peers run before the next kill."""
 QUERY_EVERY_S = 0.005

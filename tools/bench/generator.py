@@ -5,7 +5,7 @@ or the Python client with one task for each client, as a service on Trio would.
 
 It writes lines of JSON: {"event": "ready"} when it knows where the servers are; then it waits for a line on standard
 input; {"event": "measuring"} after the warm-up; {"event": "done", ...} with the keys of `GeneratorResult`, or {"event":
-"error", "text"}.
+"error", "text"}. A job that only fills in keys writes no "measuring", and no results with "done".
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ async def run_load_via_python_client(
     on_measuring: Callable[[], None],
 ) -> LoadTimings:
     """Run `workload` through the Python client: warm up for `warm_up_s`, call `on_measuring`, measure for `measure_s`,
-    and return the latencies. Raises `KvError` if a call fails."""
+    and return the latencies. Raises `KvError`, inside an exception group, if a call fails."""
     times = LoadTimings()
     # Draw everything in advance, so that random numbers cost no time during the measurement.
     picked = draw_key_numbers(workload.choice, workload.keys, rng)

@@ -1,8 +1,8 @@
 """`bench kv`: puts, linearizable gets and mixes of both, on shardkv and optionally on another system, in interleaved
 rounds.
 
-A round measures every load point once on every system, in turn. The systems that are not being measured are paused.
-Each result in the report has:
+A round measures every load point once on shardkv and, if it is comparable, once on the other system. The systems that
+are not being measured are paused. Each result in the report has:
     point      the load point's name
     workload   {operation clients value_bytes choice driver connections rate_per_s without_shard keys_max groups lease_reads}
     system     its name; `interface` is the protocol that the load generator speaks

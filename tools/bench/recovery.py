@@ -11,7 +11,7 @@
   that it hands over leadership first. The trial's time is the longest pause between two answered puts around that
   moment. Then the peer is restarted, and the next trial begins when it has caught up and may vote again.
 
-The results of the report, each with `kind` and `figures` ({name: {median spread rounds}}):
+The results of the report, each with `kind` and `figures` ({name: {median spread rounds}}; fail-over: only median):
     restart    peers, keys; first_get_s (from `imported` to the first linearizable get), listening_s, memory_mb
     catch-up   how, by (snapshot or log), bytes (of the values it missed); seconds, mb_per_s
     move       load, bytes, rate_per_s; seconds, mb_per_s, memory_mb (the most of any peer), and of the others' load: share

@@ -109,7 +109,7 @@ class RedisSystem:
 
     async def measure(self, workload: Workload, warm_up_s: float, measure_s: float, seed: int) -> Sample:
         """See `System.measure`. redis-benchmark takes a number of requests rather than a time, so that number is
-        estimated from the warm-up's speed."""
+        estimated from the warm-up's speed. It draws keys uniformly, whatever `seed` and `workload.choice` say."""
         warm, took, _ = await self._run(workload, CALIBRATION_REQUESTS)
         warm, took, _ = await self._run(workload, max(CALIBRATION_REQUESTS, int(warm.total / took * warm_up_s)))
         before = usages({"redis": self._process.pid})
