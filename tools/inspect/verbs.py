@@ -7,8 +7,9 @@ keywords. The function returns an object or yields several, and each becomes a l
 a verb, write its function and give it a line in `VERBS`. An object may have the key `warning`: a line for people, which
 says what the answer lacks. The key `cut_off` has such a line too, and makes it an error after the last object.
 
-If the function raises, the last line is {error, exit}: `exit` is 3 if there is nothing to read, 1 if the contents are
-wrong. A damaged file may also kill the process: `reader_client`, which starts it, expects that.
+If the function raises `StoreError`, `CodecError` or `PeerStarted`, the last line is {error, exit}: `exit` is 3 if
+nothing can be read, 1 if the contents are wrong. A damaged file may also kill the process: `reader_client`, which
+starts it, expects that.
 
 A running peer has this process forked with `--viewer` before the verb, for a caller without access to the files
 (PEER_VIEW in `shardkv.peer.admin`). Then it answers only verbs that read, and runs at a lower priority.
@@ -43,7 +44,7 @@ from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.text.formatting import Row
 
 MAX_IN_MEMORY_ANSWER_BYTES = 4 << 20
-"""How much of a complete answer is kept in memory. The rest goes to a temporary file."""
+"""The size up to which a complete answer is kept in memory. A larger one goes to a temporary file."""
 REMOTE_QUERY_NICE_INCREMENT = 5
 """How much a reader lowers its priority when it runs for a remote caller, so that the peer itself goes first."""
 

@@ -140,8 +140,9 @@ def page(
 ) -> Page:
     """Build the timeline page, without a verdict, from the peers' `traces` and the events `found`.
 
-    Events without a time appear only in the table. `old` are the traces of old disks, whose events are also in `found`.
-    `forks` maps each group to its forks. If a test's `record` is given, its events must already be merged into `found`.
+    Events without a time appear only in the table, except for an election that can be placed by its entry. `old` are
+    the traces of old disks, whose events are also in `found`. `forks` maps each group to its forks. If a test's
+    `record` is given, its events must already be merged into `found`.
     """
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
@@ -318,7 +319,8 @@ def _config_lanes(configs: Sequence[Configuration], begin: int, end: float) -> I
 def _peer_lanes(
     traces: Sequence[PeerTrace], configs: Sequence[Configuration], shown: Sequence[Event], begin: int, end: float
 ) -> Iterator[Lane]:
-    """Yield a lane for each disk, and for each peer whose disk was not read but whom a log or a configuration names."""
+    """Yield a lane for each disk, and for each current or former member whose disk was not read. The members of a group
+    come from its logs, or from `configs` if no log names any."""
     events: dict[str, list[Event]] = {trace.name: [] for trace in traces}
     for event in shown:
         # An event may name a peer whose disk was not read.

@@ -157,7 +157,8 @@ class VerdictWithMassWrites:
 
 
 def _incident_headline(incidents: Sequence[Incident]) -> str:
-    """Return the page's headline: the title of the worst incident, and that of the worst incident of another kind."""
+    """Return the page's headline: the title of the worst incident, usually followed by that of the worst incident of
+    another kind."""
     if not incidents:
         return "No incident was found on these disks."
     first = incidents[0]
@@ -170,8 +171,8 @@ def _incident_headline(incidents: Sequence[Incident]) -> str:
 
 
 def _paths_for_suggested_commands(places: Sequence[Path]) -> list[Path]:
-    """Return the paths to put into suggested commands for `places`: their common parent or grandparent directory if
-    they have one, and otherwise the places themselves."""
+    """Return the paths to put into suggested commands for `places`: their common parent or grandparent if they are
+    several directories that have one, and otherwise the places themselves."""
     if len(places) > 1 and all(place.is_dir() for place in places):
         for depth in (0, 1):  # a cluster's directory has the peers, or a folder for each machine
             if len(folders := {(place.parent, place.parent.parent)[depth] for place in places}) == 1:

@@ -98,11 +98,12 @@ def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
 
 
 def finding_title(found: Finding, verdict: Verdict) -> str:
-    """Return the text of the finding `found`, prefixed with the peer or directory that it concerns."""
+    """Return the text of the finding `found`, prefixed with the peer, group or directory that it concerns. There is no
+    prefix if the text begins with its place, or if it is about the whole cluster."""
     names = {peer.place: peer.name for peer in verdict.peers}
     # A missing directory may not be among the peers, but its name is the peer's.
     place = names.get(found.place) or (Path(found.place).name if found.kind == "missing" else found.place)
-    # TOGETHER is the place of a finding about no single peer or group.
+    # `WHOLE_CLUSTER_PLACE` is the place of a finding about no single peer or group.
     return (
         found.text
         if found.text.startswith(found.place) or found.place == WHOLE_CLUSTER_PLACE

@@ -24,8 +24,8 @@ def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *
     A bare time of day is placed on the day of `end_ms()`. A `datetime` without a zone is local time, as everywhere in
     Python.
 
-    The result is rounded down, and must be a date after 1970. With `bound`, which is for the ends of a range, it is
-    rounded to the nearest millisecond and may be any number.
+    The result is rounded down, and must be between the start of 1970 and the end of the year 9999. With `bound`, which
+    is for the ends of a range, it is rounded to the nearest millisecond and may be any number.
     """
     if value == END_KEYWORD:
         return None

@@ -147,7 +147,8 @@ def _belongs_to_another_event(name: str) -> bool:
 
 
 def _line_event(gid: int, peer: str, line: Row) -> Event:
-    """Return the event for one journal line, without details from other lines. An unknown line is shown unchanged."""
+    """Return the event for one journal line, without details from other lines. An unknown line is shown by its name and
+    term."""
     name, time_ms = line["name"], line["time_ms"]
     kind = name if name in _TEXT_BY_JOURNAL_LINE else "journal"
     text = _TEXT_BY_JOURNAL_LINE.get(name, "{name} in term {term}").format_map(line)

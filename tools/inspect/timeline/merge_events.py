@@ -2,16 +2,16 @@
 moves.
 
 Events come from the journals and logs of the peers, and are sorted by wall time. Each peer has its own clock. If the
-events prove that a clock went back, or differs from another clock, that becomes an event too, since it makes the order
-wrong. The entries of a group stay in log order. Some entries have no time, such as the one that promotes a learner to a
-voter: they are placed by their position in the log, and shown without a time.
+events prove that a clock went back, or differs from another clock, by more than `CLOCK_SKEW_TOLERANCE_MS`, that becomes
+an event too, since it makes the order wrong. The entries of a group stay in log order. Some entries have no time, such
+as the one that promotes a learner to a voter: they are placed by their position in the log, and shown without a time.
 
 A crash writes nothing. It is detected at the next start, if no stop was recorded before it, or because the peer is not
 running. So a crash has only a time interval (see `peer_runs`). If the peer ended with an error, its own event log has
 the time and the reason.
 
-An entry becomes an event only if it changed something. A step that a controller repeated is shown once, and a put of
-the configuration that lost its race is not shown.
+An entry that is not known to be committed is marked as such, unless it stands for an election. A step that a controller
+repeated is shown once, and a put of the configuration that lost its race is not shown.
 
 Configurations come from the controllers' log entries. Where those are gone, the controllers' state still has the old
 configurations, with less exact times. The steps of a move come from the logs of the shard groups.
@@ -163,7 +163,7 @@ LEADERSHIP_ENDING_EVENTS = ("follow", "step-down", "start", "stop", "crash", "ca
 
 def _deposed_leader_events(group: Sequence[Event]) -> Iterator[Event]:
     """Yield a "deposed" event for each leader that was still running when its successor was elected, and did not notice
-    at once.
+    at once. A hand-over does not count.
 
     Without that event, the group would seem to have two leaders. `group` has one group's events, with each peer's in
     journal order.
@@ -239,8 +239,8 @@ def _unlogged_config_events(groups: Mapping[int, GroupHistory], end_ms: int) -> 
 def _change_steps_not_in_log(
     config: Configuration, logged_in_force: set[int], end_ms: int
 ) -> Iterator[tuple[int, str, str]]:
-    """Yield (time, kind, text) for the steps of a change that `_entry_events` does not show. Steps without a time are
-    placed at `end_ms`."""
+    """Yield (time, kind, text) for the steps of a change that `_entry_events` does not show. `end_ms` is used for a
+    repair, a cancellation or an unfinished change that has no better time."""
     num = config.num
     # A rebuild, a recovery or a restore has made it, and `_describe_entry` has no event for the record of that.
     if config.repair:
@@ -274,7 +274,8 @@ clock skew."""
 
 
 def _clock_skew_events(group: Sequence[PeerTrace]) -> Iterator[Event]:
-    """Yield events for clocks that went back, and for the greatest difference between each two peers' clocks."""
+    """Yield events for clocks that went back, and for the greatest difference between each two peers' clocks.
+    Differences up to `CLOCK_SKEW_TOLERANCE_MS` are ignored."""
     for trace in group:
         for before, after in pairwise(trace.journal):
             if after["time_ms"] < before["time_ms"] - CLOCK_SKEW_TOLERANCE_MS:
@@ -322,7 +323,7 @@ def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, i
 
 def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:
     """Yield the timeline events for a group's log entries, without repeats. Each is attributed to the leader that
-    appended the entry."""
+    appended the entry, if that is known."""
     gid = group.gid
     # In both kinds of event, `other` is the number of the leader.
     led = {event.term: event.other for event in journals if event.kind == "leader"}
@@ -350,7 +351,7 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
 
 
 def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, CommitStatus, tuple[str, str]]]:
-    """Yield (entry, commit status, (kind, text)) for each entry of `group` that becomes a timeline event.
+    """Yield (entry, commit status, (kind, text)) for each entry of `group` that may become a timeline event.
 
     Committed entries come first, so that if a step was repeated, the repeat that took effect is the one shown.
     """
@@ -369,8 +370,8 @@ def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, Commit
 
 
 def _learner_promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iterator[tuple[tuple[int, int], int]]:
-    """Yield ((term, index), time) for each entry that promotes a learner to a voter. The time is when that learner had
-    caught up."""
+    """Yield ((term, index), time) for each entry that promotes a learner to a voter, if that learner's journal has the
+    time at which it had caught up."""
     # An entry that can never be committed does not count as the predecessor of the next membership.
     changes = (
         event for event, committed in group.entry_events if isinstance(event, MembersChanged) and committed != "no"
@@ -437,7 +438,8 @@ _COMMIT_STATUS_SUFFIXES = {
 
 
 def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, CommitStatus]]:
-    """Yield (put, commit status) for each put of a controller record in `group`, except those that were refused.
+    """Yield (put, commit status) for each put of a controller record in `group`, except those that the available
+    entries show to be refused.
 
     A put names the version that its controller has read, and versions only grow. So a put is refused if an earlier
     committed put names that version or a later one.
@@ -538,7 +540,7 @@ def _format_shard_owners(shards: Iterable[int]) -> str:
 
 def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
     """Return all configurations that the controllers' logs and states record, in order of their numbers, each with its
-    shard moves."""
+    shard moves if those are known."""
     # Group 0 is the controllers.
     if 0 not in groups:
         return []

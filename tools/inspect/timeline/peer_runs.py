@@ -77,16 +77,18 @@ class PeerRun:
     ending: Literal["running", "stop", "unknown", "error", "kill", "teardown"]
     """How the run ended. "error", "kill" and "teardown" come from `known_end`."""
     alive_ms: int
-    """The time of the run's last sign of life on any disk."""
+    """The time of the run's last sign of life. Other disks count only if the run has no recorded stop and is not
+    running."""
     known_end: KnownProcessExit | None = None
     estimated_alive_ms: int = 0
     """An estimate of the last time at which the peer ran. It is only for a leader of a release before 0.10.0, whose
     followers recorded no heartbeats."""
     missed: MissedContact | None = None
-    """The first occasion after the run's last sign of life on which another peer failed to connect to it, or began an
-    election to replace it."""
+    """The first occasion, between the run's last sign of life and the next start, on which another peer failed to
+    connect to it or began an election to replace it. It is None if there is none, or if `is_end_exact`."""
     unreachable_ms: float = inf
-    """The first time after the run's last sign of life at which another peer failed to connect to it."""
+    """The first time, between the run's last sign of life and the next start, at which another peer failed to connect
+    to it. It is infinite if there is none, or if `is_end_exact`."""
 
     @property
     def started_ms(self) -> int:

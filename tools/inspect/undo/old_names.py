@@ -73,7 +73,7 @@ class TokenlessRunNameResolver:
     def _candidates(self, name: RunName) -> list[RunName]:
         """Return a copy of `name` for each writer whose writes best match the name's first and last time.
 
-        Return [`name`] if it covers no write, and [] if it covers writes but none at either time.
+        Return [`name`] if it has a token or covers no write, and [] if it covers writes but none at either time.
         """
         ends = self._ends.get(name, {})
         best = max(map(len, ends.values()), default=0)

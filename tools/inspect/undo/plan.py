@@ -57,7 +57,8 @@ class KeyUndo(NamedTuple):
     """The undo's decision about one key. If the `outcome` is "saved", `old` is the row to restore.
 
     If it is "changed" or "overwritten", `other` is the last write to the key that is not being undone. `is_own` means
-    that the named runs themselves wrote the old row, before `since_ms`.
+    that the named runs themselves wrote the old row, by a write that is not being undone, such as one before
+    `since_ms`.
     """
 
     key: bytes
@@ -92,8 +93,9 @@ class UndoPlan:
     be proven.
 
     `gaps` say why some writes of the runs may be missing from the plan, and `limits` say what else is unknown. Other
-    clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are undone. `other_parts`
-    are runs that may belong to the same accident (see `related_runs`), and `names_of_parts` are their names.
+    clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are chosen for the undo.
+    `other_parts` are runs that may belong to the same accident (see `related_runs`), and `names_of_parts` are their
+    names.
     """
 
     def __init__(
@@ -143,7 +145,7 @@ class UndoPlan:
         """Raise `Failure` if a run name without a token, interpreted as release 0.11.0 did, would also revert another
         token's writes.
 
-        Otherwise such stray writes (see `KeyWrite`) just count as writes by someone else.
+        Otherwise the stray writes (see `KeyWrite`) that are not chosen just count as writes by someone else.
         """
         reverted: set[WriteRun] = set()
         for key, writes in self._writes.by_key() if self._writes.has_strays else ():

@@ -165,7 +165,8 @@ def _feature_levels(members: ClassifiedDisks, gids: Container[int]) -> dict[int,
 
 
 def _groups_without_majority(members: ClassifiedDisks, earlier: Sequence[Finding]) -> frozenset[int]:
-    """Return the groups in which at least half of the voters are known to have lost their logs."""
+    """Return the groups in which at least half of the voters are known to have lost their logs. If no disk of a group
+    could be read, one lost log is enough."""
     groups = members.groups
     lost_voters: Counter[int] = Counter()
     # An unreadable directory without a peer's name cannot be counted for any group.
@@ -192,7 +193,8 @@ def _peers_with_lost_logs(members: ClassifiedDisks, earlier: Sequence[Finding]) 
 
 
 def _blocking_recovering_voters(members: ClassifiedDisks) -> Iterator[str]:
-    """Yield the names of the recovering voters of each group that has no majority without them."""
+    """Yield the names of the recovering voters of each group that has no majority without them, provided that
+    `_is_membership_fully_known`."""
     for group in members.groups.values():
         # They do not vote until a leader has filled them, and without them no leader is elected. A learner has no vote
         # anyway.
@@ -254,7 +256,8 @@ def _unserved_shards(
 
 
 def _old_feature_level_findings(now: Situation) -> Iterator[Finding]:
-    """Yield a finding if all groups are at the same feature level, and this release offers a higher one."""
+    """Yield a finding if all groups whose feature level is known are at the same level, and this release offers a
+    higher one."""
     levels = set(now.levels.values())
     # Different levels are an upgrade that has not finished, which `pending_operator_steps` reports.
     if len(levels) == 1 and (level := levels.pop()) < HIGHEST_LEVEL:

@@ -126,7 +126,8 @@ def _former_shard_owners(
 
 
 def _count_lost_keys(scope: InspectScope, gids: set[int], *, has_faults: bool) -> old_disk_findings.LostKeyCount:
-    """Count the keys that `lost_writes` lists for the accepted losses of these groups."""
+    """Count the keys that `lost_writes` lists for the accepted losses of the groups `gids`. Unless `has_faults`, the
+    lost writes in other groups count too."""
     if not gids - {0}:  # counting replays the logs, so it is skipped unless a group with shards may have such keys
         return old_disk_findings.LostKeyCount(0, set(), ())
     from shardkv.tools.inspect.lost_writes.search import lost_writes  # slow to load, and seldom needed

@@ -1,7 +1,7 @@
 """The verdict, which `shardkv inspect DIR` and `verify` print. `_run_checks` lists its checks in their order.
 
-**The rule**: "fine" means that every peer's log and state was checked. Anything that could not be checked becomes a
-finding too.
+**The rule**: "fine" means that the log and state of every given member were checked. Anything that could not be checked
+is reported too, as a finding or in `Verdict.gaps`.
 """
 
 from __future__ import annotations
@@ -342,8 +342,8 @@ def verify_places(
     """Run all checks on `paths`, and return the result for `verify`: a row for each place, and `Verdict.gaps`.
 
     There is a row {place, findings, opened, unchecked} for each place that was read (except old disks and those of
-    retired groups), then for each other place with a fault. `findings` are the texts of all damage and of all losses.
-    `opened` is false if there was nothing to read.
+    retired groups), then for each other place with a finding that `verify` reports. `findings` are the texts of all
+    damage and of all losses. `opened` is false if there was nothing to read.
     """
     verdict, disks = _judge_scope(discover_peers(paths), progress)
     rows: dict[str, Row] = {
