@@ -151,8 +151,9 @@ class ShardConfig(_IndexSlot):
     def keeping(self, old: ShardConfig, stay: Collection[int] | None = None) -> ShardConfig:
         """Return this configuration, except that the shards in `stay` keep their owners from `old`.
 
-        If a group joins or leaves in this configuration, it is a member only if it owns a shard. Without `stay`, the
-        shards that have no owner keep theirs, and all groups of this configuration stay members.
+        A group that joins or leaves in this configuration is a member only if it owns a shard, but an empty `stay`
+        changes nothing. If `stay` is None, the shards that have no owner here keep those from `old`, and all groups of
+        this configuration stay members.
         """
         if stay is None:
             kept = self.keeping(old, self.shards_of(NO_OWNER_GID))

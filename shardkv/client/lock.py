@@ -274,8 +274,8 @@ class _QueuePosition:
         return decode_read_reply(reply, version_number_of) if reply.code is Code.OK else None
 
     async def wait(self, ahead: int) -> bool:
-        """Wait until no waiter is ahead, and return True. Returns False if the leader or the shard is gone; call `ask`
-        again then."""
+        """Wait until no waiter is ahead, and return True. Returns False if no leader answers with OK, as when the shard
+        has moved; call `ask` again then."""
         router = self._client._router
         self._is_connected = True
         while ahead and (group := router.group(router.shard_of(self._key), ahead=False)) is not None:
@@ -334,7 +334,7 @@ class _HolderStatus:
     """The watch or queue position with which this caller waits for another holder to release the lock."""
 
     def is_held(self) -> bool:
-        """Return whether somebody is known to have the lock."""
+        """Return whether somebody is known to have the lock, or had it within the last `LEADER_PROBE_TIMEOUT_S`."""
         return (
             self.watch is not None and self.watch._is_connected
         ) or trio.current_time() - self.held_at < LEADER_PROBE_TIMEOUT_S
@@ -394,7 +394,7 @@ class _Hold:
             self._turn.release()
 
     async def get(self) -> None:
-        """Wait until the lock is held."""
+        """Wait until the lock is held. Return at once if this hold has already ended."""
         self._in_loop = _threadsafe_scheduler()
         if self._is_ended:
             return

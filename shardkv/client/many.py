@@ -1,8 +1,8 @@
 """`get_many`, `put_many` and `delete_many`: many keys in one request, and a result or an error for each.
 
 The keys are divided into *batches*. A batch of gets is a GET_MANY to one group. A batch of writes is a transaction in
-one shard, so it takes effect once, like any write. Peers of all levels know both. A batch of one key is a plain get or
-put.
+one shard, so it takes effect once, like any write. Peers of all levels know both. A single get, or a single put without
+a ttl, is sent as a plain one.
 
 Each group has its own tasks, so a silent one holds up no other. If all batches can leave at once, the caller makes
 their first attempts itself (`first_attempt`).
@@ -52,7 +52,8 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 MAX_PUT_BATCH_KEYS, MAX_PUT_BATCH_BYTES = 256, 128 << 10
-"""The most keys, and bytes of keys and values, in a batch of puts. A peer does nothing else while it applies one."""
+"""The most keys, and bytes of keys and values, in a batch of puts. A larger put is sent alone. A peer does nothing else
+while it applies a batch."""
 MAX_GET_BATCH_KEYS = 500
 """The most keys in a batch of gets."""
 MAX_KEYS_IN_FLIGHT, DEADLINE_FOR_MAX_KEYS_S = 4096, 10.0
@@ -61,7 +62,7 @@ or a request would use it up waiting behind the others."""
 MIN_BATCHES_PER_IN_FLIGHT_LIMIT = 4
 """How many full batches must fit within the limit on keys in flight. This caps the size of a batch."""
 REFUSED_BATCH_PARTS = 16
-"""Into how many parts a refused batch is divided."""
+"""The most parts into which a refused batch is divided."""
 KEYS_SHARDED_PER_YIELD = 4096
 """How many keys are sorted into shards before the loop lets other tasks run."""
 MAX_FIRST_ATTEMPT_KEYS = 1024
@@ -247,7 +248,8 @@ class _BatchedCall(Generic[T]):
         raise NotImplementedError
 
     async def _send(self, batch: _Batch) -> list[_Batch]:
-        """Store the results of at least one key in `_found`, and return the other keys. Raises `KvError`."""
+        """Send `batch`, store the results that come in `_found`, and return the keys without a result, as batches.
+        Raises `KvError`."""
         raise NotImplementedError
 
     async def run(self, keys: Sequence[bytes]) -> Mapping[bytes, T | KvError]:

@@ -369,8 +369,8 @@ class Router:
         return caller
 
     def record_hint(self, shard: int, hint: Hint) -> bool:
-        """Store the `hint` from a group that does not serve `shard`, if it is newer. Return True if it names a new
-        group to ask."""
+        """Store the `hint` from a group that does not serve `shard`, if it is newer and names a usable group. Return
+        whether it was stored. A newer hint without a usable group only removes the old one."""
         known = self._hints.get(shard)
         if hint.gid and hint.addresses and (known is None or hint.num > known.num) and not self._is_outdated(hint):
             self._hints[shard] = hint
@@ -393,7 +393,8 @@ class Router:
     def record_served(self, shard: int, group: GroupCaller) -> None:
         """Record that a group has served the shard.
 
-        If the running change gives it the shard, ask this group first from now on."""
+        If the running change gives it the shard, and the shard has no hint yet, ask this group first from now on.
+        """
         routing = self._routing
         if routing is None or routing.next is None or shard in self._hints:
             return
@@ -407,7 +408,7 @@ class Router:
             del self._hints[shard]
 
     def peers(self) -> list[tuple[int, str]]:
-        """List the group and the address of each peer that serves shards, as far as they are known."""
+        """List the group and the address of each known peer of a shard group, whether or not its group owns a shard."""
         groups = {} if self._routing is None else dict(self._routing.addresses)
         callers = self._groups.copy()  # `known` adds to them in other threads
         for gid, caller in callers.items():  # a caller is renewed only by a call, so the configuration may be newer
@@ -446,7 +447,7 @@ class GroupFinder:
         self._of = of
         self._failures = 0
         self._refusals = 0
-        """How often a group refused, or all of its peers were silent. After each, the finder changes between the
+        """How often a group refused without a new hint, or stayed silent. After each, the finder alternates between the
         current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
         self._turned_at = self._detour_at = inf
         """When the finder last switched groups. `_detour_at` is when the next detour is due

@@ -57,14 +57,15 @@ T = TypeVar("T")
 # --- sessions --------------------------------------------------------------------------------------------------------
 
 MAX_OPEN_WRITES_PER_SHARD = 64
-"""The most operations of one client on one shard at the same time. The servers accept more."""
+"""The most open writes of one `ShardSession`, counted from its oldest open one. The servers accept more."""
 
 SESSION_TICK_FRESH_FOR_S = 10.0
 """How long a tick counts as recent. It is too old only after 4,096 other clients have written to the shard."""
 
 
 class SessionHeader(NamedTuple):
-    """The first fields of a WRITE. They stay the same when the write is sent again."""
+    """The first fields of a WRITE. They stay the same when the write is sent again, except after SESSION_EXPIRED
+    (`ShardSession.renew`)."""
 
     client: int
     seq: int

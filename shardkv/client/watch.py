@@ -6,8 +6,8 @@ gets only the newest state of each key, and nothing piles up.
 
 A peer remembers only the last changes of a shard, of all its keys together. So a watch keeps the version of each key
 that its caller has. If a peer cannot continue at its position, the watch reads the keys of this shard again, and passes
-on what differs. The caller gets a reset only if the watch does not know these versions yet, or if the shard has lost
-writes.
+on what differs. The caller gets a reset only if the watch does not know these versions yet, or if the shard's change
+counter has jumped, as after lost writes or a cancelled move.
 
 **The rule**: a request of a watch never raises in the client's loop. The caller gets the error.
 """
@@ -338,7 +338,7 @@ class Watch:
             shard.comparing = _PageCursor(self._prefix, present, set(shard.versions))
             # Otherwise a shard that changes faster than it is read would be read without a pause.
             await trio.sleep(RETRY_PAUSE_S if shard.was_read else 0)
-        else:  # the caller's versions are unknown, or the shard has lost writes
+        else:  # the caller's versions are unknown, or the shard's counter has jumped
             self._reset(list(self._shards))
 
     async def _fetch_changes(self, shard: _WatchedShard) -> Changes | Reply | None:

@@ -43,8 +43,8 @@ class WriteOrder:
     ) -> T:
         """Run the write `work` in the loop, after this thread's earlier writes, and block until it ends.
 
-        `keys` are all keys that it reads or writes, and `is_bulk` marks a `put_many`. Raises `Unavailable` if an
-        earlier write outlasts `limit` seconds. See `BackgroundCallRunner.run_blocking`.
+        `keys` are all keys that it reads or writes, and `is_bulk` marks a write in batches, such as `put_many`. Raises
+        `Unavailable` if an earlier write outlasts `limit` seconds. See `BackgroundCallRunner.run_blocking`.
         """
         write = _OrderedWrite(self.unfinished.setdefault(get_ident(), set()), keys, is_bulk)
         try:

@@ -1,6 +1,7 @@
 """The open database of a store. A process has one for each store, whatever paths its clients have given.
 
-Only shardkv's own threads call this module, so it may use locks (see the rule of `shardkv.client.loop`).
+A program's threads call only `is_gone` and `is_usable`, so the rest may use locks (see the rule of
+`shardkv.client.loop`).
 """
 
 from __future__ import annotations

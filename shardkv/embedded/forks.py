@@ -28,7 +28,8 @@ _forking_threads = ProcessLocal(set[int])
 
 @contextmanager
 def delay_forks() -> Iterator[None]:
-    """Make other threads wait for the end of this block before they fork. Do not nest it."""
+    """Make other threads wait for the end of this block before they fork, for at most `_MAX_POLLS` polls. Do not nest
+    it."""
     thread = get_ident()
     _threads_blocking_fork().add(thread)
     try:

@@ -190,8 +190,8 @@ class DirectKvServer(KvServer):
         return found
 
     def close(self) -> None:
-        """Close as `KvServer.close` does. If rows have expired, still commit the queued EXPIREs, plus
-        `EXPIRE_COMMANDS_ON_CLOSE` more."""
+        """Close as `KvServer.close` does. If rows have expired and there is space, still commit the queued EXPIREs,
+        plus `EXPIRE_COMMANDS_ON_CLOSE` more."""
         count = EXPIRE_COMMANDS_ON_CLOSE + sum(operation.command == _EXPIRE_COMMAND for operation, _ in self._queue)
         super().close()
         if self._is_due() and not self.no_space:

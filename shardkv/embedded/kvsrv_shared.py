@@ -9,9 +9,9 @@ The processes keep two things in the engine's scratch space, and change them onl
 
 Nobody is told of another process's commit. A server polls for it, and does so often only while a watch or a lock waits.
 
-**The rule**: a process takes the write lock only for one of its own calls. In the background, its writer thread could
-hold the lock while it waits for the GIL, and so stop all processes. So expired keys are removed just before a write, or
-when a read or a watch needs that.
+**The rule**: a process takes the write lock only for one of its own calls, to open or close the store, or to store the
+time after the wall clock was set. In the background, its writer thread could hold the lock while it waits for the GIL,
+and so stop all processes. So expired keys are removed just before a write, or when a read or a watch needs that.
 """
 
 from __future__ import annotations

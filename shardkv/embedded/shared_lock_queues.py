@@ -1,8 +1,8 @@
 """Lock queues that yield to the waiters of other processes (`shared=True`).
 
 Each process has its own queues. It learns at once that one of its own clients has released a lock, but others only when
-they poll. So a busy process could keep a lock forever. To prevent that, each queue shows when its first waiter arrived,
-by locking one byte of owner.lock: its *ticket*. The kernel removes the tickets of a process that dies.
+they poll. So a busy process could keep a lock forever. To prevent that, each queue shows since when its first waiter
+has been first, by locking one byte of owner.lock: its *ticket*. The kernel removes the tickets of a process that dies.
 
 As in `LockQueues`, this only decides who tries. The key alone grants the lock.
 """
@@ -21,7 +21,8 @@ from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.systems import boot_clock
 
 WAITER_STARVED_AFTER_S = 0.05
-"""A queue gives way only to a waiter that has waited this long. Passing a lock to another process takes a poll."""
+"""A queue gives way only to a waiter that has been first in its own queue for this long. Passing a lock to another
+process takes a poll."""
 YIELD_TO_OTHER_PROCESS_FOR_S = 0.1
 """The longest time that a queue leaves a free lock to another process's waiter. That process may be stopped."""
 

@@ -6,8 +6,8 @@ kvsrv and kvraft; `shardkv.machine.group_machine` has the one for shard groups.
 * All calls are synchronous and deterministic: all peers get the same state.
 * `apply` never fails because of its input. If the bytes are not a valid command, the reply says so. `read` takes
   arguments that the method's row has checked (`shardkv.wire.methods`).
-* The state is in the tables. A machine remembers decoded records only to save time, and checks them against the
-  stored bytes. Two threads may use it at the same time.
+* After `settle`, the state is in the tables. A machine remembers decoded records only to save time, and checks them
+  against the stored bytes. Two threads may use it at the same time.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ class VersionedMachine:
         return moves_shards(command)
 
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
-        """Return the scope of a client's command, or None if this group does not serve its shard.
+        """Return the scope of a client's command; None for other commands, or if this group does not serve the shard.
 
         The reply "wrong group" says nothing about the operation, so no session may remember it.
         """
@@ -419,7 +419,7 @@ class VersionedMachine:
         return more
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
-        """Return the alarm for the next EXPIRE, which may be early, or None if no key expires."""
+        """Return the alarm for the next EXPIRE, which may be early, or None if no key of a served shard expires."""
         if self._alarm_view is not txn:
             self._alarm_view = txn
             self._next_expiry_ms = min((due for _, due, _ in self._expiries(txn)), default=versioned.NEVER_EXPIRES_MS)
