@@ -481,7 +481,7 @@ class ProcessCluster(Cluster):
             raise
 
     def end(self) -> None:
-        """End all processes with `kill -9`. Does nothing if there are none."""
+        """End all processes with `kill -9`. It is safe to call if none is running."""
         # No event loop here: after a timeout has broken one off, Trio may be unable to run another.
         try:
             if self._down_at_end is None:

@@ -1,6 +1,7 @@
 """Turn the fault log of a test into the record of its scenario, which the report and the page show.
 
-A line of the fault log begins with the name of the call, and goes on with its peer if it has one.
+A call's line in the fault log begins with the name of the call, followed by its peer if it has one. Churns, sweeps and
+workloads also add lines of other forms.
 """
 
 from __future__ import annotations

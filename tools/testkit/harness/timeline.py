@@ -27,7 +27,8 @@ HIDDEN_EXIT_EVENT_KINDS = ("crash", "stop", "error", WIPE_EVENT_KIND)
 """The kinds of events about a peer's exit or wipe. The timeline leaves them out, because a step of the test says the
 same. An exit that no step caused is shown only as an event with `UNPLANNED_CRASH_CAUSE`."""
 SHOWN_SETUP_EVENT_KINDS = ("leader", "in-force")
-"""Only these kinds of events are shown from the time before the cluster was ready."""
+"""The kinds of events that are shown from the time before the cluster was ready, besides the test's steps, failed
+checks and unplanned crashes."""
 
 
 def format_test_timeline(folder: Path, record: ScenarioRecord) -> list[str]:

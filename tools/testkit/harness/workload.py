@@ -40,11 +40,11 @@ from shardkv.wire.replies import decode_reply
 PUT_FRACTION_BY_CLIENT = {"client-1": 0.7, "client-2": 0.7, "reader": 0.0}
 """The fraction of each client's operations that are puts, by its name. The others are gets."""
 OPERATIONS_PER_S = 100
-"""All clients together do about this many operations per second, if the cluster answers at once."""
+"""At full pace, all clients together do about this many operations per second, if the cluster answers at once."""
 CLIENT_DEADLINE_S = 10.0
 POLL_AND_RETRY_PAUSE_S = 0.1
-"""The clients wait this many seconds between two reads of the configuration, and before they repeat a failed
-operation."""
+"""The pause in seconds between two reads of the configuration at full pace, and before a failed operation is repeated
+at the workload's beginning or end."""
 NO_SUCCESS_MESSAGE = "no operation of the workload succeeded"
 
 
@@ -86,8 +86,8 @@ class CheckingClients:
         self._newest: tuple[Routing, Op] | None = None
         """The newest configuration that any controller has returned, and the first read that returned it."""
         self._went_back: tuple[Op, ...] = ()
-        """If a read has returned an older configuration than an earlier read, this holds the first such pair of
-        reads."""
+        """The first pair of reads in which the later one returned an older configuration, or another one under the same
+        number. See also `_went_empty`."""
         self._went_empty: tuple[Op, ...] = ()
         """The first pair of reads in which the later one found no configuration at all. That is legitimate if a rebuild
         follows."""
@@ -266,8 +266,8 @@ class CheckingClients:
     async def _finish(self, limit_s: float) -> str:
         """Stop the background clients, and do the last operations. Return what did not end within `limit_s`, or "".
 
-        After the last move, each key is read, which reveals a lost write. It is then written and read again by other
-        clients, which reveals a stale read.
+        After the last move, each key is read, which reveals a lost write. It is then written, and the other clients
+        read it, which reveals a stale read.
         """
         self._changes_in_block = self.changes
         self._stopping.set()
@@ -343,8 +343,9 @@ class CheckingClients:
         return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
     def _violations(self) -> list[str]:
-        """Check the recorded answers, and return a description of each violation: a history that is not linearizable,
-        or a configuration that went back. The offending operations are also added to the test's timeline."""
+        """Check the recorded answers, and return a description of each violation: a history that is not linearizable or
+        too hard to check, a configuration that went back, or what the shard mover has found. The offending operations
+        are also added to the test's timeline."""
         violations = [] if self._mover is None else [*self._mover.violations]
         step_back = self._config_regression()
         offending = [*step_back]

@@ -38,7 +38,8 @@ NOT_TOLD: Final = NotTold.NOT_TOLD
 
 
 class BadHistory(ValueError):
-    """A line of a file is not an operation. The text names the line, and says what is wrong."""
+    """A history is malformed, too large, or recorded in a way that cannot be checked. The text says what is wrong, and
+    usually where."""
 
 
 @dataclass(frozen=True, slots=True)

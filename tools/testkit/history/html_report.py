@@ -51,8 +51,8 @@ RULE_EXPLANATIONS = {
 
 
 def render_history(history: Sequence[Op], verdict: Verdict, title: str = "history") -> str:
-    """Return the HTML page for `history` and its `verdict`. It shows the keys that failed or, if none did, the busiest
-    keys."""
+    """Return the HTML page for `history` and its `verdict`. It shows up to `MAX_KEYS_SHOWN` keys: those that failed or,
+    if none did, the busiest."""
     keys = verdict.failed or sorted(verdict.keys, key=lambda key: -key.ops)
     shown = keys[:MAX_KEYS_SHOWN]
     text = (
@@ -118,8 +118,8 @@ def operation_span(op: Op, end: float, wrong: str = "", number: int | None = Non
     """Return the bar that shows `op` in its client's lane. An operation without an answer extends to `end`, the end of
     the chart.
 
-    `number` is its position in the order that was found, if it has one. `wrong` is "wrong" or "conflict" to highlight
-    it as part of a violation.
+    `number` is its position in the order that was found or in the conflict, if it has one. `wrong` is "wrong" or
+    "conflict" to highlight it as part of a violation.
     """
     done = op.op if op.op in KV_OP_NAMES else "done"
     kind = wrong or {"ok": done, "maybe": "maybe", "failed": "failed"}.get(op.result, "refused")
@@ -132,7 +132,7 @@ def operation_span(op: Op, end: float, wrong: str = "", number: int | None = Non
 
 def timeline_for_key(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     """Return the timeline for one key: a lane for each client, below a lane with the key's values in the longest order
-    found."""
+    found, if there is one."""
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
     near = _ops_around_failure(ops, key)
     # The wrong operations are drawn even outside of the window. `stuck` are those that could not come next.

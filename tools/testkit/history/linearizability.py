@@ -165,7 +165,7 @@ def _why_value_dropped(op: Op) -> str:
 
 
 def judge(history: Iterable[Op], model: Model | None = None, *, steps_max: int = MAX_SEARCH_STEPS_PER_KEY) -> Verdict:
-    """Check a history, and return the verdict. The search takes at most `steps_max` steps for each key."""
+    """Check a history, and return the verdict. The search for an order takes at most `steps_max` steps for each key."""
     return (model or VersionedModel())._judge(history, steps_max=steps_max)
 
 

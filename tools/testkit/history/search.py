@@ -47,10 +47,11 @@ IMPOSSIBLE: Final = Impossible.IMPOSSIBLE
 class KeyVerdict:
     """The result for one key: "ok", "illegal" or "unknown". `ops` is how many operations did happen.
 
-    `order` is the longest explanation that was found; if the verdict is "ok", it has all operations. `stuck` are the
-    operations of which none could come next. `conflict` is the smallest part of the history that is wrong: these
-    answers contradict each other, whatever the other operations did. It is empty if that would take too long to find.
-    `why` says in words what is wrong with them, if the model can.
+    `order` is the longest explanation that was found; if the verdict is "ok", it has all operations that did happen.
+    `stuck` are the operations of which none could come next. `conflict` is the smallest part of the history that is
+    wrong: these answers contradict each other, whatever the other operations did. It is empty if that would take too
+    long to find, and may be empty for all but the first few illegal keys. `why` says in words what is wrong with them,
+    if the model can.
     """
 
     model: Model = field(repr=False)
@@ -163,7 +164,7 @@ class Model:
         raise NotImplementedError
 
     def _judge(self, history: Iterable[Op], *, steps_max: int = MAX_SEARCH_STEPS_PER_KEY) -> Verdict:
-        """Check a history, key by key. The search takes at most `steps_max` steps for each."""
+        """Check a history, key by key. The search for an order takes at most `steps_max` steps for each."""
         by_key: dict[bytes, list[Op]] = defaultdict(list)
         for op in history:
             by_key[op.key].append(op)

@@ -58,7 +58,7 @@ for the rest."""
 MAX_REPORTED_ANOMALIES = 10
 """The maximum number of anomalies in a verdict."""
 MAX_VISITED_EDGES = 2_000_000
-"""How many edges the search for short cycles may follow."""
+"""After following this many edges, one call of `_find_cycle` tries no further starting edge."""
 
 
 class Step(NamedTuple):

@@ -386,10 +386,10 @@ class StateFailure:
 class CampaignReport:
     """The results of a power-cut campaign.
 
-    `candidates` counts the possible states by kind, and `looked` counts those that were built, many of which are equal.
-    `distinct` is the number of states with different contents, and `kinds` splits that number by the kind that produced
-    the contents first. `recovered` is the number of checks that were run: equal contents are checked again if the
-    promises differ.
+    `candidates` counts the states that are worth checking, by kind, and `looked` counts those that were built, many of
+    which are equal. `distinct` is the number of states with different contents, and `kinds` splits that number by the
+    kind that produced the contents first. `recovered` is the number of checks that were run: equal contents are checked
+    again if the promises differ.
 
     `covered` counts what the program did, and `points` counts the cuts that were tried. `complete` is true if every
     state of the model was tried and there are no `gaps`.

@@ -94,8 +94,9 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
     """Run `program` under strace in a copy of the current folder. Return the recording, with the command `check` as its
     checker.
 
-    Raises `FileNotFoundError` if strace or one of the programs is missing, `BadTrace` if the program fails or does
-    something that cannot be recorded, and `CheckFails` if the check fails without a power cut.
+    Raises `FileNotFoundError` if strace or one of the programs is missing, `BadTrace` if the folder is too large or the
+    program fails, changes no file in it or does something that cannot be recorded, and `CheckFails` if the check fails
+    without a power cut.
     """
     program, check, folder = _resolve_command(program), _resolve_command(check), Path.cwd()
     with tempfile.TemporaryDirectory(prefix="powercut-") as working:
@@ -154,7 +155,8 @@ def _describe_outside_writes(recording: Recording) -> tuple[str, ...]:
 
 def _describe_unrecorded_changes(recording: Recording, root: Path) -> tuple[str, ...]:
     """Compare the real files under `root` with what the recording says they should be. If some differ, return a
-    sentence for the report's list of what was not tested; otherwise return nothing."""
+    sentence for the report's list of what was not tested; otherwise, or if they are too large or unreadable, return ().
+    The files of `MMAPPED_FILE_SUFFIXES` may differ."""
     disk = Disk()
     for step in recording.steps:
         disk.apply_step(step)
