@@ -144,7 +144,8 @@ class Arena:
                 raise ProcessError(f"{member.name}: still there 10 s after kill -9")
 
     async def start(self, names: Iterable[str]) -> None:
-        """Start those of these members that are down, and wait until they listen. Raises `ProcessError`."""
+        """Start those of these members that are down, and wait until they listen. Raises `ProcessError`, inside an
+        exception group."""
         down = [member for name in names if not (member := self.member(name)).process.is_running()]
         async with trio.open_nursery() as nursery:
             for member in down:
@@ -164,7 +165,7 @@ class Arena:
             await self.kill([name])
 
     async def start_dead(self) -> None:
-        """Start all members that are down. Record a finding for each one that no fault may have killed."""
+        """Start all members that are down. Record a finding for each exit that `is_finding` counts as one."""
         down = [name for name in self.names() if not self.process(name).is_running()]
         self._report_unexpected_exits(down)
         for name in down:

@@ -182,7 +182,8 @@ async def open_cluster(
 ) -> AsyncIterator[Arena]:
     """Start a cluster in an empty folder, behind a proxy and with failpoints. The peers get the kinds of places in
     `disks` in turn; the default is a normal directory, a small disk and a power-loss disk, as far as this machine
-    supports them. At the end of the block the processes are killed, and all places become normal directories."""
+    supports them, but only a normal directory for a group of one peer. At the end of the block the processes are
+    killed, and all places become normal directories."""
     offset = rng.randrange(3)
     here: list[type[Place]] = [Place, *(kind for kind in (SmallDisk, PowerLossDisk) if not kind.missing())]
 

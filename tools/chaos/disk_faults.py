@@ -65,8 +65,8 @@ async def lost_writes(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def hung_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Let the commits of a leader hang. Another peer must take over soon, and the hanging one must end itself. Both
-    times are measured."""
+    """Make the commits of a leader hang. The peer must then end itself. Measure how long that takes, and how soon
+    another peer takes over."""
     # Prefer a group that keeps a majority without the hung peer, so that another can take over.
     gid = rng.choice([gid for gid in arena.gids if len(arena.names(gid)) > 2] or arena.gids)
     name = await arena.some_leader(gid)

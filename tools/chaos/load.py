@@ -123,8 +123,8 @@ class LoadClient:
 
     @property
     def is_reader(self) -> bool:
-        """Whether this client only reads, from one fixed member of a `System`. Each member needs such a client: when a
-        member is cut off, its other clients soon block in a write, and so never see its stale values."""
+        """Whether this client should only read, from one fixed member of a `System`. Each member needs such a client:
+        when a member is cut off, its other clients soon block in a write, and so never see its stale values."""
         return self.system is not None and 1 <= self.number <= len(self.system.members)
 
     def connect(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
@@ -252,7 +252,8 @@ class HistoryWorkload(Workload):
         return self._recorder.ops
 
     async def _pause_and_choose_key(self, client: LoadClient, keys: int) -> bytes:
-        """Wait a moment, and choose the key of the next operation. After some time all clients change to new keys."""
+        """Wait a moment, and choose the key of the next operation. Unless `keys` is 1, all clients change to new keys
+        every `generation_s`."""
         await trio.sleep(client.rng.expovariate(1 / self.shape.think_s))
         generation = int(client.meter.now() / self.shape.generation_s) if keys > 1 else 0
         return b"g%d-k%d" % (generation, client.rng.randrange(keys))

@@ -1,8 +1,8 @@
 """The schedule of a chaos run's faults, and the loop that injects them.
 
-A run consists of steps. In each step one fault happens, or two of different kinds together. Then the whole cluster
-must recover before the next step begins. All faults, and all pairs of kinds, come once in random order, and then
-again in another order. The order depends only on the seed, not on what happens.
+A run consists of steps. In each step one fault happens, or two of different kinds together. Then the whole cluster must
+recover before the next step begins. All faults, and all pairs of their `PAIRABLE_FAULT_KINDS`, come once in random
+order, and then again in another order. The order depends only on the seed, not on what happens.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class ChaosNemesis:
         self._pause_s = pause_s
 
     def has_completed_cycles(self, cycles: int) -> bool:
-        """Return whether each fault, and each pair of kinds, has happened at least `cycles` times.
+        """Return whether each fault, and each possible pair of kinds, has happened at least `cycles` times.
 
         A fault that was skipped more than `3 * cycles + EXTRA_SKIPS_ALLOWED` times is given up. The pairs are then not
         required either.

@@ -30,7 +30,8 @@ class ChaosPlan:
     minutes: float = 5.0
     """How long faults are injected."""
     cycles: int | None = None
-    """Instead of `minutes`: inject faults until each fault, and each pair of kinds, has happened this many times."""
+    """Instead of `minutes`: inject faults until each fault, and each possible pair of kinds, has happened this many
+    times. A fault that is skipped too often is given up."""
     seed: int = field(default_factory=lambda: secrets.randbelow(1 << 32))
     """Decides the order of the faults, and whom they hit."""
     faults: str | None = None
@@ -46,8 +47,8 @@ class ChaosPlan:
     system: type[System] | None = None
     """Your own servers. Without it, and without `machine`, the cluster is one of shardkv, as `layout` says."""
     disks: tuple[type[Place], ...] | None = None
-    """The kinds of disks that the peers of a group get, in turn. None means all kinds that this machine has. A group of
-    one peer gets a plain one."""
+    """The kinds of disks that the peers of a group get, in turn. None means all kinds that this machine has, but a
+    plain one for a group of one peer. With `system`, None means the kinds that the faults need."""
 
 
 @dataclass

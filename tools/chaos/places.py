@@ -1,7 +1,7 @@
 """Where the peers have their data: normal directories, small disks that can be filled, and power-loss disks.
 
 A place is mounted before the peer's data is created in it. At the end it becomes a normal directory with the same
-content. `missing` says why a kind of place is not possible on this machine. A normal directory is then used instead.
+content. `missing` says why a kind of place is not possible on this machine. By default, that kind is then not used.
 """
 
 from __future__ import annotations

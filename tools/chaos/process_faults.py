@@ -57,7 +57,7 @@ async def kill_one(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def kill_minority(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Kill the largest minority of each group. All groups must continue."""
+    """Kill the largest minority of each group, so that all groups can still continue."""
     names = [name for gid in arena.gids for name in rng.sample(arena.names(gid), (len(arena.names(gid)) - 1) // 2)]
     if not names:
         raise FaultSkipped("each group has fewer than three members")
@@ -67,7 +67,7 @@ async def kill_minority(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def kill_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Kill the leader of a group, and measure how long it takes until there is another one."""
+    """Kill the leader of a group. If the others can elect a new one, measure how long that takes."""
     gid = rng.choice(arena.gids)
     name = await arena.some_leader(gid)
     begun = trio.current_time()
@@ -358,7 +358,7 @@ async def overflow_sessions(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Stop the peers of a group and start them again, one after another. Each leader hands over before it stops."""
+    """Stop the peers of a group and start them again, one after another. A leader of shardkv hands over first."""
     gid = rng.choice(arena.gids)
     names = arena.names(gid)
     for name in rng.sample(names, len(names)):

@@ -183,7 +183,8 @@ async def run_chaos(
     """Start real processes, inject faults while the clients of `workload` use them, and judge the result.
 
     The report is in `folder`: `report.html`, and `report.json` with the same numbers. After a failure `folder/cluster`
-    has the directories and logs of all processes, of peers for `shardkv inspect`. It must not exist before.
+    has the directories and logs of all processes; `shardkv inspect` reads those of peers. `folder/cluster` must not
+    exist beforehand.
 
     `tell` gets a line for each step. `watch` is called once, with what can be observed during the run. All processes
     end with the call, also if it is cancelled. Raises `UnknownFault`, and `ClusterError`, `ProcessError` or `OSError`
