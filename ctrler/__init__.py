@@ -71,10 +71,10 @@ Terms of groups and disasters:
 * In a *rebuild*, new controllers reconstruct a lost configuration from the shards that the groups hold. It raises the
   *epoch*, the controllers' generation number. Groups refuse controllers of a lower epoch than they have seen.
 * A *recovery* gives the shards of lost groups to other groups. The operator's command `shardkv recover` sends the keys.
-* A *repair* is a change that does not follow from the configuration before it: a rebuild or a recovery.
+* A *repair* is a change that does not follow from the configuration before it: a rebuild, a recovery or a restore.
 * A *retired* group is given up forever: the controllers never call it again, and its number is not used again. A group
-  is *left out* if the last rebuild went on without it. It may still come back for another rebuild, until a recovery
-  retires it. Retired and left out groups are both called *lost*.
+  is *left out* if the last rebuild went on without it and found a shard missing. It may still come back for another
+  rebuild, until a recovery retires it. Retired and left out groups are both called *lost*.
 
 This package imports `shardkv`, whose clients it uses, and the packages below that.
 """

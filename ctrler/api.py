@@ -57,15 +57,16 @@ class RequestState(StrEnum):
     """The state of a request for a change."""
 
     WAITS = "waits"
-    """The change waits in the leader's queue, and has not begun."""
+    """The change is queued or being prepared at the leader, and has no configuration number."""
     RUNS = "runs"
     """The change has begun and has a configuration number, but it has not ended yet."""
     DONE = "done"
-    """The change has ended as requested, and its configuration came into force."""
+    """The change has succeeded. Its configuration has come into force, or is about to."""
     CANCELLED = "cancelled"
     """The change was cancelled or refused. The reply to the client also gives the reason."""
     UNKNOWN = "unknown"
-    """The controllers know no change for this request. Either they dropped it, or it has not reached them yet."""
+    """The controllers know no change for this request. They dropped it, it has not reached them yet, or it ended
+    without making a configuration, as an upgrade does."""
 
 
 class Repair(NamedTuple):
@@ -78,7 +79,7 @@ class Repair(NamedTuple):
     num: int
     """The number of the configuration that the repair made. It may be far above `after`."""
     lost: tuple[int, ...]
-    """The groups without which the repair went on."""
+    """The groups without which the repair went on. Empty for a rebuild that found no shard missing."""
     text: str
     """A description for readers of the history."""
 
@@ -108,7 +109,7 @@ class Overview(NamedTuple):
     Controllers without a configuration list the groups that have called them and said that they once held shards.
     """
     groups_without_identity: tuple[int, ...]
-    """The members that still lack an identity (`shardkv.ctrler.identities`)."""
+    """The members that are not lost and still lack an identity (`shardkv.ctrler.identities`)."""
 
 
 def checked_repair(value: Any) -> Repair:
@@ -222,9 +223,10 @@ def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
 class ControllerClient:
     """A client that reads and changes the configuration. It finds the leading controller, and retries its calls.
 
-    Every call has a deadline in seconds; None means forever. At the deadline, a call raises `Unavailable`. A change,
-    such as a join, raises `Maybe` instead, because it may still be carried out. In that case send it again with the
-    same `request` id, ask about it with `request_state`, or `cancel` it. A cancel can raise `Maybe`, too.
+    Every call has a deadline in seconds; None means forever. A method that sends several requests, such as `history`,
+    gives each the whole deadline. At the deadline, a call raises `Unavailable`. A change, such as a join, raises
+    `Maybe` instead, because it may still be carried out. In that case send it again with the same `request` id, ask
+    about it with `request_state`, or `cancel` it. A cancel can raise `Maybe`, too.
     """
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:

@@ -165,7 +165,8 @@ class Attempt:
     async def create_first_shards(self, directory: GroupDirectory) -> set[int]:
         """Create the empty shards of the first configuration. Return an empty set, since no shard has a source.
 
-        Before that, each group must show that it holds no earlier shards (`shardkv.ctrler.first_change`).
+        Before that, each group that gets shards must show that it holds no earlier shards
+        (`shardkv.ctrler.first_change`).
         """
         try:
             groups = await directory.groups(self._change.config)

@@ -21,8 +21,8 @@ MAX_WAITING_CHANGES = 256
 MAX_CALLS_PER_CHANGE = 64
 """The most calls that may wait for one change. When another arrives, the oldest is told to ask again."""
 ABANDONED_AFTER_S = 2 * MAX_ATTEMPT_TIMEOUT_S
-"""How long a waiting change is kept after its client last asked for it. A client that still wants it repeats its
-request sooner."""
+"""The time without a repeat after which a waiting change counts as abandoned, and is dropped when its turn comes. A
+client that still wants it repeats its request sooner."""
 
 
 class QueueFull(Exception):

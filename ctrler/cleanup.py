@@ -100,7 +100,8 @@ class Cleaner:
     async def add_unfreeze_tasks(self, current: ShardConfig, gids: Collection[int]) -> None:
         """Add a task for each shard that a cancelled change has left frozen at its owner, one of the groups `gids`.
 
-        Controllers before 0.10.0 dropped that task if a group on empty disks refused it.
+        A group that does not answer is skipped. Controllers before 0.10.0 dropped that task if a group on empty disks
+        refused it.
         """
         tasks = set()
         for gid in sorted(gids):

@@ -83,7 +83,8 @@ class CancelMode(IntEnum):
     """Cancelled by a controller, because a target did not accept a shard for too long or a group has lost its data. It
     acts like `YES`."""
     YES = 2
-    """Cancelled by an operator. Each shard returns to its source, unless its target serves it already."""
+    """Cancelled by an operator, or because the change needs a retired group. Each shard returns to its source, unless
+    its target serves it already."""
     ACCEPT_LOSS = 3
     """Cancelled by an operator who accepts data loss. A shard returns to its source even if its silent target may have
     served it. What was written there is lost."""

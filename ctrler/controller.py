@@ -550,8 +550,8 @@ class Controller:
         await self.cancel(CancelMode.SILENCE, num=num)
 
     async def cancel_if_involves(self, state: ConfigState, gids: Collection[int]) -> bool:
-        """Cancel the change that runs in `state` if one of `gids` joins, or gets or gives a shard. Return whether it
-        involves one of them."""
+        """Cancel the change that runs in `state` if one of `gids` joins, or gets or gives a shard. The sources of a
+        repair do not count. Return whether the change involves one of them."""
         if (change := state.running) is None:
             return False
         old, new = state.current, change.config

@@ -31,8 +31,8 @@ ShardStatusGetter = Callable[[ShardGroup, int], Awaitable[ShardStatus | None]]
 class Copier:
     """The worker that copies the shards of one change, within the freeze limit and a shared limit on speed.
 
-    `page_bytes` is the most that one call copies. `status_of(group, shard)` tells how large a shard is. Pass None for
-    it if no clients use the old groups, so that sizes do not matter.
+    `page_bytes` limits the size of a page, though one large row can exceed it. `status_of(group, shard)` tells how
+    large a shard is. Pass None for it if no clients use the old groups, so that sizes do not matter.
     """
 
     def __init__(self, page_bytes: int, status_of: ShardStatusGetter | None) -> None:

@@ -74,7 +74,8 @@ keys again, in case it becomes the leader."""
 MAX_CATCH_UP_PAGES = 4
 """The most pages with which a copy may catch up just before its freeze. Other copies wait meanwhile."""
 MAX_FROZEN_BYTES_PER_GROUP = 2 << 20
-"""The freeze limit: the frozen bytes that one group may send or receive at a time. A larger shard moves alone."""
+"""The freeze limit: the frozen bytes that one group may send or receive at a time. A larger shard waits until it is the
+only one. A shard that is frozen already never waits."""
 CAUGHT_UP_COPY_FREEZE_COST_BYTES = MAX_FROZEN_BYTES_PER_GROUP // 4
 """The most that a live copy counts in the freeze limit once it has caught up, since little is left to send."""
 REFUSALS_BEFORE_BACKOFF = 2
@@ -99,7 +100,7 @@ class Action(Enum):
     NOTE = auto()
     """Tell the source to track which keys change, for the patches."""
     COPY_LIVE = auto()
-    """Send pages of the served shard, until none are left or NOTE is due again."""
+    """Send pages of the served shard, until none are left, the copy falls back, or NOTE is due again."""
     RESERVE = auto()
     """Wait for a share of the freeze limit. The copy keeps it while `holds_room` is true."""
     CATCH_UP = auto()
@@ -119,7 +120,8 @@ class Action(Enum):
 
 
 class Phase(StrEnum):
-    """The stage of a move, as `shardkv ctrl status` shows it. Clients wait only in FROZEN."""
+    """The stage of a move, as `shardkv ctrl status` shows it. Clients wait from FROZEN on, or sooner if an earlier
+    attempt has frozen the shard."""
 
     NEW = "new"
     """The move has begun, but the shard's size is not known yet. The status does not list a shard in this phase."""
@@ -136,8 +138,8 @@ class CopyProgress:
     The caller does what `action` says, and reports the result to the matching event, such as `probed`. Only events
     change the fields. The module's table says which action follows each.
 
-    `page_bytes` is the largest page. Unless the source `has_clients`, the shard is frozen at once. `fell_back(reason)`
-    is called at most once. Each `now` is in seconds of the same clock.
+    `page_bytes` is the size limit of a page. Unless the source `has_clients`, the shard is frozen at once.
+    `fell_back(reason)` is called at most once. Each `now` is in seconds of the same clock.
     """
 
     def __init__(self, page_bytes: int, level: int, fell_back: Callable[[str], None], *, has_clients: bool) -> None:
@@ -154,7 +156,7 @@ class CopyProgress:
         self.refusals = 0
         """The number of copies that the target has refused to install."""
         self._found_frozen = False
-        """Whether another controller had already frozen the shard when it was measured."""
+        """Whether the shard was already frozen when it was measured."""
 
         # The live copy.
         self.rows_first = False
@@ -162,7 +164,7 @@ class CopyProgress:
         self._planned = 0
         """The estimated bytes of all pages when the live copy began, or 0 if none has."""
         self._sent = 0
-        """The bytes that the live copy has sent. See `MAX_SENT_TO_SHARD_SIZE_RATIO`."""
+        """The sent bytes that count towards a fallback. See `MAX_SENT_TO_SHARD_SIZE_RATIO`."""
         self._losses = 0
         self._caught_up = False
         """Whether the last page gave the target all that the source had when the page was read."""
@@ -342,7 +344,7 @@ class CopyProgress:
 
     @property
     def began_live(self) -> bool:
-        """Whether this controller has begun a live copy."""
+        """Whether a live copy has begun in this attempt."""
         return self._planned > 0
 
     @property

@@ -166,7 +166,7 @@ async def require_unused_groups(
 async def wait_until_groups_shown_unused(
     config: ShardConfig, groups: Sequence[ShardGroup], report: MoveStepReporter
 ) -> None:
-    """Wait until each group of the first configuration has shown that it holds no shards of an earlier one.
+    """Wait until each group that gets shards in the first configuration has shown that it holds no earlier ones.
 
     Call this before any shard is created. `report` is told which groups are being waited for.
 

@@ -26,7 +26,7 @@ class FrozenBytesLimit:
         self._released = trio.lowlevel.ParkingLot()
 
     def has_room(self, gids: Sequence[int], size: int) -> bool:
-        """Return whether the shard fits into `MAX_FROZEN_BYTES_PER_GROUP` at each group. One without a frozen shard
+        """Return whether the shard fits into `MAX_FROZEN_BYTES_PER_GROUP` at each group. A group without a frozen shard
         allows any size."""
         return not any(self._bytes[gid] and self._bytes[gid] + size > MAX_FROZEN_BYTES_PER_GROUP for gid in gids)
 

@@ -32,7 +32,7 @@ from shardkv.wire.protocol import (
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, ShardStatus, decode_reply, statuses_of
 
 GROUP_CALL_TIMEOUT_S = 1.0
-"""The first timeout of a call to a group. The controller then checks that the change still runs, and tries again."""
+"""The usual timeout of a call to a group. After it, a move checks that its change still runs, and tries again."""
 MAX_GROUP_CALL_TIMEOUT_S = 8.0
 """The limit up to which the timeout of a call to a group doubles, so that a slow group can finish its work."""
 

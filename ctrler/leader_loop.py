@@ -84,8 +84,8 @@ class LeaderLoop:
         again at once."""
         self._pause_s = CLEANUP_RETRY_S
         self.state_is_current = False
-        """Whether this peer leads and has applied all earlier leaders' writes. Frequent requests then need no
-        majority."""
+        """Whether this peer leads and has finished any change of an earlier leader, so that its state is up to date.
+        Frequent requests then need no majority."""
         self._bugs: dict[str, str] = {}
         """The leader's jobs, such as "clean up", whose last run had an internal error, with that error."""
 
@@ -119,8 +119,8 @@ class LeaderLoop:
         """Run `work`, and return its reply. If it raises an exception, return the matching error reply instead.
 
         `what` is the client's call, or the name of one of the leader's own jobs, such as "clean up". An exception that
-        comes from a bug is logged, and fails only this work. If it ended the peer, a stored change that triggers the
-        bug would end each controller that takes it up.
+        comes from a bug is logged, and fails only this work, unless `log_or_reraise` raises it again. If it ended the
+        peer, a stored change that triggers the bug would end each controller that takes it up.
         """
         replies: list[list[Any]] = []  # an exception group can run several handlers; the first reply counts
         bug = ""
@@ -207,7 +207,7 @@ class LeaderLoop:
         return [int(Code.OK), (await self.controller.init_controller()).current.num]
 
     async def _identify(self, deadline_s: float) -> list[Any]:
-        """Give an identity to each member that lacks one, within `deadline_s`, and return an OK reply.
+        """Give an identity to each member that lacks one and is not lost, within `deadline_s`, and return an OK reply.
 
         A group usually gets it with its first shard, so this is needed only after an upgrade, a rebuild or a restore.
         """

@@ -33,10 +33,10 @@ the replies. `num` is the number of a configuration, and `gid` of a group.
 
 `peers` is [[gid, {peer name: address}] ...], and `asked` is a `RecoveryRequest`.
 
-In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there}, `steps`
-is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since 0.7.0 there
-are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count `fallbacks`. Since
-0.8.0 there are `recoveries`, a list of `RecordedRecovery`.
+In STATUS, `cleaned` is the last change that is cleaned up except for `left`, which is {gid: shards to clean up there},
+`steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since
+0.7.0 there are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count
+`fallbacks`. Since 0.8.0 there are `recoveries`, a list of `RecordedRecovery`.
 
 A `request` is a random id. It makes a change safe to repeat: the controllers answer with the recorded outcome. The
 reply MAYBE means "ask again". If a change waits for another one and its client disappears, or does not ask again in

@@ -6,8 +6,9 @@ docs/internals/protocol.md lists the commands.
 a group does not answer, the controller tries again for as long as it takes. In between it reads the change from the
 store again (`RunningChangeRecord.check`), in case another controller has finished or cancelled it.
 
-**A shard moves only between groups of the same feature level.** The commands name the cluster's level, and a group at
-another level refuses them. If its level is lower, the controller then raises it (`shardkv.ctrler.upgrade`).
+**A shard moves only between groups of the same feature level.** From level 2 on, the commands name the cluster's level,
+and a group at another level refuses them. If its level is lower, the controller then raises it
+(`shardkv.ctrler.upgrade`).
 
 **Keys keep ageing while their shard moves.** An INSTALL has the time of the freeze plus what has passed since its
 reply. From level 2 on, a repeated freeze replies with the current time, so time in which no controller was at work
@@ -274,7 +275,8 @@ class MoveCalls:
     async def command(self, group: ShardGroup, step: str, command: ShardHandoverCommand | DeleteShard | Keep) -> Reply:
         """Commit a command at `group`, and return the reply. All commands of a move pass through here.
 
-        The status shows the wait as `step`. If the group refuses because its level is too low, raise it and send again.
+        The status shows the wait as `step`. If the group refuses because its level is too low, raise its level and send
+        again.
         """
         if not isinstance(command, ShardHandoverCommand):
             return await self._commit(group, step, command)

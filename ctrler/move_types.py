@@ -70,11 +70,12 @@ class ChangeOver(Exception):
 
 
 class ChangeOutdated(Exception):
-    """The change was cancelled, or a group has new addresses. The controller must read the store and try again."""
+    """The change may have been cancelled, or a group may have new addresses. The controller must read the store and try
+    again."""
 
 
 class UnexpectedReply(Exception):
-    """A reply that the protocol of a move does not allow. The message names the shard, the step and the group."""
+    """A group's reply with which the change cannot go on, such as one that the protocol of a move does not allow."""
 
 
 class SourceEmptied(UnexpectedReply):

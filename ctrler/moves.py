@@ -168,8 +168,8 @@ class Mover:
     async def keep(self, move: Move) -> bool:
         """Tell the source to keep the shard. Return True if it does, or if there is no source.
 
-        False means that it must be told again later: it did not answer within `KEEP_SHARD_TIMEOUT_S`, or it refused
-        after `--accept-loss`.
+        False means that it must be told again later: it did not answer within `KEEP_SHARD_TIMEOUT_S`, an empty group
+        answered in its place, or it refused after `--accept-loss`.
         """
         if move.source is None:
             return True

@@ -1,7 +1,7 @@
 """The controllers' part of `shardkv ctrl rebuild`, which reconstructs the configuration from the groups' shards.
 
 1. **Ask** each group for its shards, through its log. If a group does not answer, or the answers leave a doubt, the
-   rebuild stops, and nothing has changed.
+   rebuild stops. It has then changed nothing, except to raise the level of groups that were behind.
 2. **Begin an epoch**: ask again, with an epoch above all that were seen. From then on the groups refuse older
    controllers, so these answers stay true.
 3. **Decide** who owns each shard (`decide_owners`). A move that was under way is undone unless its target serves the

@@ -51,8 +51,8 @@ class RebuildPeers:
         return addresses
 
     def all_addresses(self, gid: int) -> tuple[str, ...]:
-        """Return every address that is known for `gid`, including those that seem outdated: their peers may only be
-        slow."""
+        """Return the addresses of `of`, and all that were named or reported for `gid`, even those that seem outdated:
+        their peers may only be slow."""
         sources = (self.of(gid), self._used_groups.get(gid, {}), self._named.get(gid, {}))
         return tuple(dict.fromkeys(chain(*(source.values() for source in sources), self._callers.get(gid, ()))))
 

@@ -152,8 +152,9 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
     """Give the shards of retired groups to others, wait until `shardkv recover` has sent them, and return the new
     number.
 
-    The targets are raised to `level`. Raises `Refused` if the recovery is not possible or is cancelled, and `Maybe` or
-    `Unavailable` if it must be asked for again.
+    If the groups are no longer members, the result is the current number. The targets are raised to `level`. Raises
+    `Refused` if the recovery is not possible or is cancelled, and `Maybe` or `Unavailable` if it must be asked for
+    again.
     """
     # Its cancel is being written, and `replay` would not see that yet. It must not be posted meanwhile.
     if request in controller.records.refusing:

@@ -38,7 +38,8 @@ REPAIRS_KEY = "repairs"
 REBUILD_KIND, RECOVERY_KIND = "rebuild", "recovery"
 
 CONFIG_NUMBER_MARGIN = 100
-"""A repair's margin above the highest configuration number found. Lost peers and unasked groups may have seen more."""
+"""The margin that a repair may leave above the highest configuration number found, because lost peers and unasked
+groups may have seen higher ones."""
 
 
 class Repairs(NamedTuple):
@@ -69,7 +70,8 @@ class Repairs(NamedTuple):
 
     @property
     def left_out(self) -> frozenset[int]:
-        """The groups that the last rebuild went on without."""
+        """The groups that the last rebuild went on without. Empty if it found no shard missing, since it then retired
+        them."""
         rebuilds = [repair for repair in self.made if repair.kind == REBUILD_KIND]
         return frozenset(rebuilds[-1].lost if rebuilds else ())
 

@@ -83,8 +83,8 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, versioned_of
 
 MAX_ACTIVE_REQUESTS_PER_TOKEN = 16
-"""The maximum number of direct requests in progress for one access token; further ones are told to try later.
-Administrators have no limit."""
+"""The maximum number of tasks that answer direct requests for one access token; further requests that need a task are
+told to try later. Administrators have no limit."""
 
 
 def _read_record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:

@@ -33,7 +33,7 @@ class ShardSizes:
         self._turns: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
 
     async def status_of(self, group: ShardGroup, shard: int) -> ShardStatus | None:
-        """Return a shard's size and state, or None if the answering peer does not hold it, for example because it lags.
+        """Return a shard's size and state, or None if the peer's reply does not show it, for example because it lags.
 
         Waits for an unreachable group, and meanwhile raises as `RunningChangeRecord.check` does.
         """
