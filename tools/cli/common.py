@@ -305,7 +305,8 @@ async def _why_no_peer_answers(cluster: RunningCluster, source: str) -> str:
 def resolve_addresses_and_token(folder: Path | None, connect: str | None) -> KnownPeers:
     """Return the peer addresses and the token of the cluster that `--dir` (`folder`) or `--connect` (`connect`) names.
 
-    `folder` may be None only if `connect` is given. Fail if the cluster was made by `shardkv up` and is not running.
+    `folder` may be None only if `connect` is given. Without `connect`, fail if the cluster was made by `shardkv up` and
+    is not running.
     """
     from dataclasses import replace
 

@@ -4,9 +4,9 @@ loads, so a new command gets them automatically.
 * A path may begin with `~`, even in an environment variable. An empty path is refused.
 * `-` is the standard stream where a file has `allow_dash`, and otherwise refused unless that file exists.
   `./-` is always a file.
-* On Ctrl-C, a command says what state it has left behind (`interruptions`).
+* On Ctrl-C, the commands in `interruptions` say what state they have left behind.
 * A number is never `nan`, and the number of a group, a shard or a configuration is below 2**63.
-* `--dir` on the command line overrides SHARDKV_CONNECT.
+* `--dir` on the command line overrides SHARDKV_CONNECT, unless that directory holds only a token.
 * Advice in an error names the cluster that the command was for (`add_dir_to_suggested_commands`).
 * An HTML or SVG output never overwrites an input, or a file that is not HTML or SVG.
 """
@@ -122,7 +122,8 @@ def _explain_interruption(name: str, error: KeyboardInterrupt | Failure) -> None
 
 def add_dir_to_suggested_commands(text: str) -> str:
     """Return `text` with the running command's --dir and --connect added to the `shardkv` commands that it suggests in
-    backticks, if they match `_SUGGESTED_COMMAND_PATTERN` and have neither option yet.
+    backticks, if they match `_SUGGESTED_COMMAND_PATTERN` and have neither option yet. --dir is added only if it was
+    given on the command line.
 
     Peers and libraries give advice without knowing these options, and a command pasted without them would act on
     ./shardkv-data.

@@ -4,7 +4,7 @@ printed.
 * Control characters in text are shown as escapes, so a key or a file name cannot send control sequences to the
   terminal. Bytes, which `shardkv get` prints, stay as they are.
 * A character that the terminal's encoding lacks is shown as an escape.
-* Standard error never shows a token, or a part of one, that is in an argument or in a SHARDKV_ environment variable.
+* Standard error hides each token in an argument or a SHARDKV_ environment variable, and any 12 or more digits of it.
 * If standard output is full or closed, writing raises `OutputLost`. If standard error is full or closed, its output is
   dropped.
 """

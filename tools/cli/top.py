@@ -55,7 +55,7 @@ COPIED_STATUS_FIELDS = (
 @dataclass(frozen=True, slots=True)
 class Sample:
     """A cluster at one moment. `at` is in seconds of Trio's clock. `peers` are the rows of `LocalCluster.status`.
-    `change` is the status of the controllers, None if they do not answer."""
+    `change` is the status of the controllers, None if they do not answer or are a kvsrv."""
 
     at: float
     peers: list[PeerRow]

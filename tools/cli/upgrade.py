@@ -63,7 +63,8 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
 def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     """Raise the running cluster's feature level. Return the resulting level, and whether it was raised.
 
-    If the cluster does not answer, but its files show that it is at the newest level already, return that level.
+    If `connect` is None and the cluster does not answer, but its files show that it is at the newest level already,
+    return that level.
     """
     from shardkv.raftlog.net.base import was_turned_away
     from shardkv.raftlog.types import HIGHEST_LEVEL

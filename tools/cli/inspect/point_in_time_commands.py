@@ -49,8 +49,8 @@ def _key_json(row: KeyAt) -> str:
 
 
 def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None, in_hex: bool, as_json: bool) -> None:
-    """Print `key` as it was at the time `at` in the cluster or backup in `paths`. Exit with `EXIT_NEGATIVE` if it did
-    not exist."""
+    """Print `key` as it was at the time `at` in the cluster or backup in `paths`. Exit with `EXIT_UNREACHABLE` if the
+    answer may be incomplete, and otherwise with `EXIT_NEGATIVE` if the key did not exist."""
     with _open_cluster_at(paths, at, KeyRange(key, key + b"\0"), shards) as found:
         row, when = next(found.rows(), None), f"as of {format_iso_time(found.header.began_ms)}"
         if row is None:
