@@ -3,7 +3,7 @@
     async with open_proxy(addresses) as proxy:                   # {"server-0-0": "127.0.0.1:20001", ...}
         routes = await proxy.join("server-0-1")                  # where this host connects to from now on
         proxy.set("server-0-1", "server-0-0", CUT)               # one direction
-        proxy.set_all(between(["client"], ["server-0-0"]), CUT)  # both directions; see `shardkv.tools.common.cuts`
+        proxy.set_all(links_between(["client"], ["server-0-0"]), CUT)  # both ways; see `shardkv.tools.common.cuts`
         proxy.mend()
 
 A *host* is a name, either of a peer or of a client. A peer has an address, and other hosts can connect to it. For each
@@ -14,7 +14,7 @@ which one host reaches the others. It returns a dictionary from the real address
 
 A *link* leads from one host to another, in one direction. It carries the requests and messages that its source sends,
 and also the source's replies to requests of the other host. Each link has its own `Conditions`. They can change at any
-time, and then apply to messages that are already on their way, too.
+time. A cut or a new bandwidth also applies to messages that are already on their way.
 
 A *frame* is one message with its length in front of it. The proxy never damages, repeats or cuts a frame, because TCP
 hides such errors from programs. It needs no special rights.
@@ -184,7 +184,7 @@ class OneWayFrameFlow:
 
     async def run(self) -> None:
         """Carry frames until the source ends the connection. Raises `trio.BrokenResourceError` if the target ended it,
-        and `FrameError` if the source sends anything but frames."""
+        and `FrameError` if the source sends anything but frames, both inside an exception group."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._deliver)
             with suppress(trio.BrokenResourceError):
@@ -468,7 +468,7 @@ async def behind_proxy(cluster: LocalCluster, layout: Layout, rng: Random | None
     """Put the peers of a cluster behind a proxy, in which each peer is a host with the peer's name. The cluster is
     created if it is new. Peers that are started inside the block use the proxy. A client needs a name of its own:
 
-        async with put_cluster_behind_proxy(cluster, layout) as proxy:
+        async with behind_proxy(cluster, layout) as proxy:
             await cluster.up(layout)
             async with shardkv.connect(cluster.manifest.controllers, routes=await proxy.join("client")) as kv: ...
 

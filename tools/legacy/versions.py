@@ -116,7 +116,8 @@ class _OldSearch(VersionedSearch):
 
 
 def _required_version(state: State, op: Op) -> int | None:
-    """Return a version at which the completed operation `op` would be possible, or None if it does not reveal one."""
+    """Return a version at which the completed operation `op` would be possible, or None if it does not reveal one. A
+    successful get is treated like the put that wrote its version."""
     if op.result == "no key":
         return 0
     if op.result == "mismatch":

@@ -16,7 +16,7 @@ from shardkv.user_files import BadLine, BadText, without_secrets
 
 DELIMITERS = ",;\t|"
 MAX_HEADER_SEARCH_LINES = 20
-"""The number of lines at the start of the input in which the header is searched for."""
+"""The number of lines, from the first that is not blank, in which the header is searched for."""
 
 _BACKSLASH_ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
 """The backslash escapes of PostgreSQL and MySQL exports: the character after the backslash, mapped to its meaning. `N`,
@@ -115,7 +115,7 @@ class _TableParser:
         self.fields = len(_split_cells(header.text.rstrip("\r\n") + "x", header.delimiter))
 
     def rows(self, lines: Iterator[str]) -> Iterator[list[str]]:
-        """Yield the cells of each row in `lines` that is not empty. Raises `BadText`."""
+        """Yield the cells of each row in `lines`, except for empty rows and psql's row count. Raises `BadText`."""
         header, raw, width = self.header, self.raw, len(self.header.names)
         delimiter, unnamed = header.delimiter, [at for at, name in enumerate(header.names) if not name]
         style: dict[str, Any] = {"quotechar": None, "escapechar": "\\"} if self.is_plain else {}
@@ -318,7 +318,8 @@ def _find_header(
 def _check_lines_above_header(
     above: list[tuple[int, str]], header_line: int, delimiter: str, notes: InputWarnings
 ) -> None:
-    """Check the lines `above` the header. Warn about a line with one filled cell, which is taken for a title.
+    """Check the lines `above` the header. Warn about a line with one filled cell, which is taken for a title, unless it
+    is Excel's `sep=` hint.
 
     Raise `BadText` for a line with more, because it may be data: sorting a sheet can move its header down.
     """

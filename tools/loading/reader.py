@@ -1,5 +1,5 @@
-"""The reader of the input of `shardkv load`, which is JSON Lines or CSV. The format is detected from the first line, so
-a pipe needs no option."""
+"""The reader of the input of `shardkv load`, which is JSON Lines or CSV. The format is detected from the first line
+that is not blank, so a pipe needs no option."""
 
 from __future__ import annotations
 

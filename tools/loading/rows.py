@@ -21,7 +21,7 @@ programs end a file."""
 
 
 class InputWarnings:
-    """The warnings about one input. Each text is reported once, with its first line and a count."""
+    """The warnings about one input. Each call of `take` reports a text only once, with its first line and a count."""
 
     def __init__(self) -> None:
         self._found: dict[str, list[int]] = {}

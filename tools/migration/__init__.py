@@ -124,7 +124,7 @@ def _refuse_data_elsewhere(folder: Path, directories: list[Path]) -> None:
 
 
 def _build_new_data_in_work_dir(folder: Path, tell: ProgressCallback, accept_loss: bool) -> None:
-    """Build WORK/new and WORK/result. Changes nothing else."""
+    """Build WORK/new and WORK/result, and create an empty WORK/old. The old data is not changed."""
     manifest = read_old_manifest(folder)
     directories = [path for path in peer_paths(folder) if path.is_dir()]
     _check_folder(folder, manifest, directories)
@@ -156,8 +156,8 @@ def _build_new_data_in_work_dir(folder: Path, tell: ProgressCallback, accept_los
 
 
 def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Path]) -> None:
-    """Raise `ClusterError` unless `folder` holds the whole cluster, and all its peers are stopped and in the old
-    format."""
+    """Raise `ClusterError` if a peer has the current format, is still listening, or has its data elsewhere, or if
+    `folder` has only a copy of the manifest."""
     for directory in directories:
         state = directory / "state"
         if not is_old_peer(directory) and state.is_dir() and not lmdb_page_findings(state):

@@ -74,7 +74,7 @@ class _NewPeer:
 
     def finish(self) -> None:
         """Compact the log and mark the state as applied up to its end. If the log began at entry 1, a peer that lost
-        its state would rebuild an empty one from it."""
+        its state would rebuild an empty one from it. Do nothing for a kvsrv, which has no log."""
         if self._kvsrv:
             return
         settings = self._settings

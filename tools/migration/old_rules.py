@@ -65,7 +65,7 @@ def old_shard_of(key: bytes, shards: int) -> int:
 
 
 def require_supported_shard_count(shards: int) -> int:
-    """Return `shards` unchanged, or raise `ClusterError` if it exceeds `MAX_SHARDS`, as the first release allowed."""
+    """Return `shards` unchanged, or raise `ClusterError` if it exceeds `MAX_SHARDS`. The first release allowed more."""
     if shards > MAX_SHARDS:
         raise ClusterError(
             f"the cluster has {shards} shards, and one with more than {MAX_SHARDS} cannot be migrated. Nothing was "
@@ -209,7 +209,8 @@ class OldMachine:
             shard.set(key, None if value is None else u64(version + 1) + value)  # a deleted key began at 1 again
 
     def _move(self, tag: int, number: int, num: int, rest: list[Any]) -> None:
-        """Apply a command that moves shard `number` for configuration `num`. Ignore one that does not fit its state."""
+        """Apply a command that moves shard `number` for configuration `num`. One that does not fit the shard's state is
+        ignored, except that a chunk or an install of a newer change may reset a shard that is not served."""
         shard = self.shards.setdefault(number, OldShard())
         # A chunk is [the position that it follows, its encoded items]. A move begins with an empty one, as a probe.
         items = checked_array(loads(rest[1])) if tag == _TAG_CHUNK and len(rest) == 2 and rest[1] else []

@@ -119,7 +119,8 @@ def _read_exports_to_keep(found: TomlTable, default: int) -> int:
 
 def with_groups_from_data(manifest: Manifest | None, old: OldCluster) -> Manifest:
     """Return `manifest` extended with every group found in the old data. If `manifest` is None, as for imported peers,
-    create one for a new local cluster."""
+    create one for a new local cluster. Raise `SettingsError` if a cluster that is not local lacks a group's settings.
+    """
     manifest = manifest or Manifest(new_cluster_id(), store=old.store)
     used = {parse_address(at)[1] for group in manifest.groups.values() for at in group.addresses}
     for gid, size in old.sizes.items():

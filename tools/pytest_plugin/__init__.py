@@ -8,7 +8,8 @@
 
 pytest loads this package in every environment in which shardkv is installed. **The rules**, so that it harms nobody:
 
-* It imports only pytest and the standard library. The fixtures import the rest when a test uses them.
+* It imports only pytest, the standard library and a few light modules of shardkv. The fixtures import the rest when a
+  test uses them.
 * It uses only what pytest 6.2 with pluggy 0.13 has: no stash, and `hookwrapper` instead of `wrapper`.
 * A name does not show that a fixture or an option is ours. Ask `items.uses_fixture` and `options.option_value`.
 """
@@ -102,7 +103,8 @@ def pytest_report_collectionfinish(config: pytest.Config, items: list[pytest.Ite
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Make one test per seed of each simulated test, if there are several seeds."""
+    """Make one test per seed of each simulated test, if there are several seeds. `real_and_sim` does that for tests
+    with `shardkv_both`."""
     test = metafunc.definition
     if is_simulated(test) and not uses_fixture(test, "shardkv_both") and (seeds := seeds_to_run(metafunc)):
         metafunc.parametrize("shardkv_seed", seeds, ids=[seed_id(seed) for seed in seeds], indirect=True)

@@ -19,7 +19,7 @@ class _SkipRewriting:
     work."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Find a module of shardkv without pytest. Return None for all others."""
+        """Find a module of shardkv without pytest. Return None for other modules, and for those of this plugin."""
         # pytest warns about a plugin that was imported without it, so it keeps those.
         if not name.startswith("shardkv.") or name.startswith(f"{__package__}.") or self not in sys.meta_path:
             return None
@@ -41,7 +41,7 @@ def _is_assertion_rewriter(finder: object) -> bool:
 
 
 def use_installed_bytecode(config: pytest.Config) -> None:
-    """Keep pytest from rewriting shardkv's modules until this run ends."""
+    """Keep pytest from rewriting shardkv's modules, except those of this plugin, until this run ends."""
     places = [place for place, finder in enumerate(sys.meta_path) if _is_assertion_rewriter(finder)]
     if places:  # there is none with --assert=plain
         ours = _SkipRewriting()

@@ -61,8 +61,8 @@ def _names_in(functions: Iterable[Any]) -> _NamesReadAndCalled:
 
 
 def _async_with_function_names(parent: ast.AST) -> Iterator[str]:
-    """Yield each `name` of `async with name(...)` or `enter_async_context(name(...))`, but not from nested
-    functions."""
+    """Yield each `name` of `with name(...)`, `async with name(...)` or `enter_async_context(name(...))`, but not from
+    nested functions."""
     for node in ast.iter_child_nodes(parent):
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():

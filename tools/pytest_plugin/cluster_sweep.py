@@ -1,4 +1,4 @@
-"""The marker `sim_cluster_sweep`: a test runs again for each crash of its cluster
+"""The marker `sim_cluster_sweep`: a test runs again for each crash of its cluster, up to a limit
 (`shardkv.tools.testkit.sim_cluster.point_sweep`).
 
 As with `sim_sweep`, those runs are not reported. pytest then runs the test as usual, with the first crash that failed

@@ -54,7 +54,8 @@ class TokenRedactor:
         self._parts = {part for token in self._tokens for part in _secret_fragments(token) if len(set(part)) > 2}
 
     def hide(self, text: str) -> str:
-        """Replace each token in a text, and each part of a known one. JSON stays valid."""
+        """Replace the known tokens in `text` and their fragments, and with real clusters also whatever looks like a
+        token. Decimal numbers of up to 14 digits are kept, and JSON stays valid."""
 
         def checked(match: re.Match[str]) -> str:
             digits = match["digits"]

@@ -31,7 +31,7 @@ MAX_PAGES_PER_RUN = 20
 """The maximum number of pages per pytest run. One bug can fail hundreds of tests, and each page takes about half a
 second."""
 PAGE_RENDER_TIMEOUT_S = 20.0
-"""How long one page may take."""
+"""The time limit for each step of making a page: preparing, drawing and writing it."""
 PAGE_REPORT_ATTR = "shardkv_page"
 """The report attribute that carries the page: a dict with the `key` of its test function, and the `html` or a
 `problem`. It has neither if the process has drawn a page for that function already."""
@@ -85,7 +85,7 @@ def _catching_page_errors(page: dict[str, str]) -> Iterator[None]:
 @contextmanager
 def _time_limit() -> Iterator[None]:
     """Raise `_TooSlow` in the block after `PAGE_RENDER_TIMEOUT_S`. Another alarm, such as pytest-timeout's, is
-    suspended meanwhile."""
+    suspended meanwhile. There is no limit outside the main thread."""
     if threading.current_thread() is not threading.main_thread():  # only that one gets signals
         yield
         return
@@ -128,7 +128,8 @@ class _FailurePages:
 
     @pytest.hookimpl(tryfirst=True)  # before a worker sends the report
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Draw the page of a failure that has happened here, and write it unless this is a worker."""
+        """Draw the page of a failure that has happened here, and write it unless this is a worker of xdist or
+        `--sim-executor`."""
         if (page := getattr(report, PAGE_REPORT_ATTR, None)) is None:
             return
         draw = self.waiting.pop(report, None)

@@ -42,7 +42,7 @@ class SweepVerdict:
     """A problem with the sweep itself, or "". It fails the test, even one that is marked as expected to fail."""
     failures: Sequence[str] = ()
     fails_in: str = ""
-    """The pytest phase in which the run that is repeated last failed during the sweep, or ""."""
+    """The pytest phase in which the sweep saw the failure or skip that the last run repeats, or ""."""
     causes: Sequence[FailureCause] = ()
     may_hang: bool = False
     """Whether a timeout ended the fault-free run. A timeout fires only once, so that run must not be repeated."""

@@ -71,7 +71,8 @@ def _load_executor(name: str) -> Executor:
 
 
 def _worker_options(config: pytest.Config) -> list[str]:
-    """Return the pytest options that give a worker the same seeds, limits, checks and import names as this run."""
+    """Return the pytest options that give a worker this run's seeds, time limit, crash points, strictness and import
+    names. No other option is passed on."""
     seeds = seeds_of(config)
     found = [f"{shardkv_prefixed_option_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
     if (limit := option_value(config, "--sim-limit")) is not None:

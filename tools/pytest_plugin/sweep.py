@@ -1,8 +1,8 @@
-"""The marker `sim_sweep`: a test in a world is run for every point and fault
+"""The marker `sim_sweep`: a test in a world is run for every point and fault, or for a sample of them
 (`shardkv.tools.testkit.world.sweeps.sweep`).
 
-Those runs are not reported. After them pytest runs the test as usual, with the crash of the first failure if there is
-one. So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one run.
+Those runs are not reported. After them pytest runs the test as usual, with the faults of the smallest failure if there
+is one. So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one run.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ For an async fixture, or a sync one that needs an async one, pytest gets only a 
 those placeholders that it reaches from the test's arguments, so it never runs one that comes from `autouse` or
 `usefixtures`.
 
-**The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster. Any
-other gets only a remark: it may be meant for other tests, and running it could break a suite that passes.
+**The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster,
+unless it would start a second cluster. Any other gets only a remark: it may be meant for other tests, and running it
+could break a suite that passes.
 """
 
 from __future__ import annotations

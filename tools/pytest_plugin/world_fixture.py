@@ -2,8 +2,9 @@
 
     async def test_x(world): ...
 
-Such a test, and its asynchronous fixtures, run inside of the world and not in an event loop of another plugin. To the
-others the test looks like one without `async`: so they leave it alone, whatever their settings and markers.
+Such a test runs inside the world, and not in an event loop of another plugin. So do the asynchronous fixtures that it
+takes as arguments, unless pytest-asyncio or anyio runs them on asyncio. To other plugins the test looks like one
+without `async`, so they leave it alone, whatever their settings and markers.
 """
 
 from __future__ import annotations
@@ -352,7 +353,7 @@ async def _nursery() -> AsyncIterator[Any]:
 @asynccontextmanager
 async def _hiding_failure_from_fixture(fixture: Any) -> AsyncIterator[Any]:
     """Enter the context manager `fixture`, and hide the test's failure from it as pytest does, so that its code after
-    `yield` runs."""
+    `yield` runs. A cancellation or an interrupt is not hidden."""
     __tracebackhide__ = True
     import trio
 
