@@ -23,9 +23,9 @@ MachineState = tuple[str, dict[str, list[tuple[bytes, bytes]]]]
 
 
 async def settle(target: SimGroup | SimCluster, within_s: float = 30.0) -> None:
-    """End all faults: connect all hosts, and start or resume all peers. Return as soon as all peers have applied the
-    whole log. Raises `AssertionError` if that takes longer than `within_s` virtual seconds, for example because clients
-    go on writing."""
+    """Connect all hosts, and start or resume all peers; faults of disks stay in force. Return as soon as all peers have
+    applied the whole log. Raises `AssertionError` if that takes longer than `within_s` virtual seconds, for example
+    because clients go on writing."""
     groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
     if isinstance(target, SimCluster):
         target.heal()
@@ -58,9 +58,9 @@ def _is_settled(group: SimGroup) -> bool:
 def check_peers(target: SimGroup | SimCluster, *, rows: bool = True) -> None:
     """Check that the peers of a group, or of each group of a cluster, agree. Raises `AssertionError` if they do not.
 
-    The logs must agree and keep Raft's rules. Peers that have applied the same commands must have the same state. A new
-    state machine that applies the whole log must come to the same state, too: this finds a machine that depends on
-    anything but its tables and the commands.
+    The logs must agree and keep Raft's rules. Peers that have applied the same commands must have the same state. If
+    the whole log is still known, a new state machine that applies it must come to the same state, too: this finds a
+    machine that depends on anything but its tables and the commands.
 
     States are compared by their hashes, and those of your own state machine also row by row. Use `rows=False` if it
     does work in `background`.

@@ -81,7 +81,7 @@ class SimController:
 
 
 class SimKvServer:
-    """Group 0 as a single server. It has the same methods as a `SimGroup`."""
+    """Group 0 as a single server. It has `start`, `crash` and `wait_leader`, like a `SimGroup`."""
 
     def __init__(self, world: SimWorld) -> None:
         self.world = world

@@ -39,7 +39,8 @@ class DiskConditions:
     error: float = 0.0
     """The share of commits that fail."""
     at_once: bool = False
-    """Whether `submit_inline` commits without a delay, except for stalls."""
+    """Whether `submit_inline` commits without a delay, unless the commit stalls, other jobs are queued or the disk has
+    no room."""
 
 
 _WriteJob = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStepFailpoints]

@@ -141,9 +141,9 @@ async def inject_faults(
 ) -> None:
     """Inject one fault after another into a group, or into the groups of a cluster, for `seconds` of virtual time.
 
-    The world's seed decides which faults, when, and whom they hit; every second one hits a leader. `every_s` is the
-    mean time between two faults, and `lasts_s` the mean length of one. All faults have ended when this returns. If it
-    is cancelled, some peers may still be down: `settle` starts them.
+    The world's seed decides which faults, when, and whom they hit; about half of them are aimed at a leader. `every_s`
+    is the mean time between two faults, and `lasts_s` the mean length of one. All faults have ended when this returns.
+    If it is cancelled, some peers may still be down: `settle` starts them.
 
     With a `World` as the target this is `World.inject_faults`, with the kinds of that: it hits your hosts and the
     peers.

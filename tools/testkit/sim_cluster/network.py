@@ -9,9 +9,8 @@ Peers see a crash as a killed process: their connections to it break, and their 
 cut, or behind a cut link, they see only silence. Connections can also break, and dials can be refused, while a host is
 still up.
 
-It differs from TCP in two ways, like the labs' network. If a request or reply is lost, the call fails immediately
-(unless the conditions are `silent`). If a connection is cut, calls fail as unreachable, where TCP would let them time
-out.
+Unless the conditions are `silent`, it differs from TCP in two ways, like the labs' network. If a request or reply is
+lost, the call fails immediately. If a connection is cut, calls fail as unreachable, where TCP would let them time out.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class NetConditions:
 
 RELIABLE = NetConditions()
 UNRELIABLE = NetConditions(delay_s=(0.001, 0.027), request_loss=0.1, reply_loss=0.1)
-"""The labs' unreliable network: requests take 0 to 26 ms and a tenth is lost, as is a tenth of the replies."""
+"""The labs' unreliable network: messages take 1 to 27 ms, and a tenth of the requests and of the replies is lost."""
 
 
 class SimHost:
@@ -502,8 +501,9 @@ class SimRpcClient:
         timeout_s: float = DEFAULT_CALL_TIMEOUT_S,
         keep: bool = False,
     ) -> Any:
-        """See `RpcClient.call`. As in the labs, a lost request or reply fails immediately. On a crashed host the call
-        never returns: a client that has not been cancelled yet would only retry forever."""
+        """See `RpcClient.call`. As in the labs, a lost request or reply fails immediately, unless the conditions are
+        `silent`. On a crashed host the call never returns: a client that has not been cancelled yet would only retry
+        forever."""
         await self.host.resumed()
         if not self.host.alive:
             await trio.sleep_forever()

@@ -1,5 +1,6 @@
-"""Sweeps a test of a simulated cluster: one run finds the named points that its peers reach, and one more run for each
-occurrence crashes there. The seed leads each run to the same occurrence, and `PointSweepRun` checks that it did.
+"""Sweeps a test of a simulated cluster: one run finds the named points that its peers reach, and each further run
+crashes at one of those occurrences. The seed leads each run to the same occurrence, and `PointSweepRun` checks that it
+did.
 
 By default, crashed peers restart in the same virtual instant, so a test never finds a peer down that it did not kill
 itself.
@@ -30,7 +31,8 @@ together."""
 
 
 class PlannedCrash(NamedTuple):
-    """A crash when `peer` reaches `point` for the `occurrence`-th time since `start_cluster` returned."""
+    """A crash when `peer` reaches `point` for the `occurrence`-th time since `start_cluster` or `start_group`
+    returned."""
 
     peer: str
     point: str

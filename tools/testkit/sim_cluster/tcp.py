@@ -2,7 +2,7 @@
 `SimNetwork`.
 
 Each host has a machine there, with simulated sockets and files. Peers are the real ones
-(`shardkv.tools.testkit.sim_cluster.hardware`). So frames arrive in pieces, lost packets are sent again later, and a
+(`shardkv.tools.testkit.sim_cluster.real_peer`). So frames arrive in pieces, lost packets are sent again later, and a
 host that crashes leaves half-open connections. What happens to a machine happens to its peer, and the other way round.
 Disks, faults and checks are the same as in other worlds.
 """

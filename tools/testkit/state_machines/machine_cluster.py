@@ -96,7 +96,8 @@ async def compare_state_hashes(
 @explain_wrong_loop
 class ProcessGroup(ProcessCluster):
     """A group of real processes that run your own state machine. It runs inside a `with` or `async with` block like a
-    `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on."""
+    `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on. But peers cannot be
+    added, removed or replaced."""
 
     def __init__(self, folder: Path, machine: type[StateMachine], replicas: int = 3, *, cuts: bool = False) -> None:
         super().__init__(folder, ctrl_peers=replicas, cuts=cuts)
@@ -106,7 +107,8 @@ class ProcessGroup(ProcessCluster):
         self._local._port_locks = self._port_locks
 
     async def call(self, command: bytes, deadline_s: float = DEFAULT_CALL_DEADLINE_S) -> bytes:
-        """Send a command until there is a reply, and return that. The command takes effect exactly once.
+        """Send a command until there is a reply, and return that. The command takes effect exactly once, or at least
+        once if the state machine has no sessions.
 
         Raises `ClusterError` if a peer has ended because of an error, or if there is no reply after `deadline_s`. The
         command may then have taken effect. Raises `shardkv.Refused` if all peers refuse it, or `shardkv.Maybe` if a

@@ -174,7 +174,8 @@ class Loop(internals.SteppedLoop):
                 self.call_exception_handler({"message": "closing an async generator has failed", "exception": error})
 
     def start_simulated_thread(self, work: Callable[..., Any], *args: Any) -> None:
-        """Start a Trio task that stands for a thread of this process. shardkv's client looks for this method."""
+        """Start a Trio task that stands for a thread of this process, unless the process has ended. shardkv's client
+        looks for this method."""
         if self.host.loop is self:
             Context().run(self.host.in_context, self._threads.start_soon, work, *args)
 

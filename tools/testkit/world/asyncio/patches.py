@@ -57,7 +57,8 @@ entry."""
 def seeded_hash(self: object) -> int:
     """Return a hash for an object that comes from the world's seed instead of its address.
 
-    This is used as `__hash__`, so that sets of tasks and connections have the same order in every run.
+    This is used as `__hash__`, so that sets of tasks and connections have the same order in every run. An object that
+    is first hashed outside a host's loop, or that allows no weak references, keeps the hash of its address.
     """
     if (key := id(self)) not in _seeded_hashes_by_object_id:
         if host_or_none() is None or not type(self).__weakrefoffset__:
