@@ -1,4 +1,5 @@
-"""What a group replicates: the state machines, and what they are made of. No network, no files, no clock.
+"""What a group replicates: the state machines, and what they are made of. They use no network and no files, and only
+`watches` reads a clock.
 
     kv_machine       the state machine without shards, and what both machines share. Begin to read here
     group_machine    the state machine of a shard group

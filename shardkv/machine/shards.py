@@ -4,14 +4,14 @@
        any dead state --chunk--> staging --install--> serving
 
 Absent, frozen and deleted are the *dead* states. An *event* is a request of a controller. It carries `num`, the number
-of the configuration that wants it. The shard's record keeps the greatest `num` so far. `TRANSITION_TABLE` gives the
-action for each state, event, and relation between the two numbers. `format_transitions` prints the table.
+of the configuration that wants it. The shard's record keeps the greatest `num` that has changed it. `TRANSITION_TABLE`
+gives the action for each state, event, and relation between the two numbers. `format_transitions` prints the table.
 
 The rules behind the table:
 
 * **A lower number has no effect** (STALE). So a controller that was cut off can do no harm.
-* **The same number has no second effect.** The reply is the same as before. In particular, a repeated install does
-  not replace a shard that is served: clients may have written to it.
+* **A repeated event has no second effect.** In particular, a repeated install does not replace a shard that is served:
+  clients may have written to it.
 * **A higher number** freezes a shard only if it is served, and can install over any dead state.
 * **A deleted shard cannot be installed under the same number.** So a controller that cancels a change sends a delete
   to the target. The target either replies that the shard is installed, or will never install it.
@@ -75,7 +75,7 @@ class State(IntEnum):
     FROZEN = 3
     """The shard is moving to another group. Nobody can change it, but the controller can read it page by page."""
     DELETED = 4
-    """The shard has moved away. Its remaining rows here are garbage, and will be removed."""
+    """The shard has moved away, or its copy here was dropped. Any remaining rows are garbage, and will be removed."""
 
 
 class Event(Enum):
@@ -108,11 +108,11 @@ class Action(Enum):
     STALE = "stale"
     """The request is outdated. Change nothing, and reply STALE with the configuration number in the shard's record."""
     GONE = "gone"
-    """The shard cannot be frozen, because it has moved away and is deleted already. Reply GONE."""
+    """The shard cannot be frozen, because it was already deleted under this number. Reply GONE."""
     REFUSE = "refused"
-    """The request makes no sense in this state, and a correct controller never sends it. Reply REFUSED."""
+    """The request is not allowed in this state. Change nothing, and reply REFUSED."""
     AGAIN = "same answer"
-    """The request is a repetition. Reply as the first time, and change nothing."""
+    """The request is a repetition. Change nothing, and report success again."""
     INSTALLED = "installed"
     """Change nothing, and reply that the shard is already installed in this group."""
     FREEZE = "freeze"

@@ -549,7 +549,7 @@ def _apply_put_only_steps(txn: WriteTxn, contents: PendingShardCounts, steps: Se
 
 def transact(txn: WriteTxn, contents: PendingShardCounts, command: Transact, now_ms: int) -> list[Any]:
     """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible,
-    the reply is an error with a reason (`shardkv.machine.reasons`), and nothing has changed."""
+    the reply is an error with a reason (`shardkv.machine.reasons`), and no step has taken effect."""
     if not command.checks and (versions := _apply_put_only_steps(txn, contents, command.steps)):
         return [_OK, [True, *versions]]
     work = _Transaction(txn, contents, now_ms)

@@ -8,7 +8,7 @@ request waits.
 applies the log, so the next leader usually has it, too. A client whose position is older must read the keys again.
 
 `Watchers` are the requests that wait. They cost nothing until one of their keys changes. Changes of other keys move
-their position, so a request that waits never falls behind.
+their position, so those never make a waiting request fall behind.
 """
 
 from __future__ import annotations

@@ -118,8 +118,8 @@ class AddressBookMembershipSync:
         return GroupMembers(state.me, state.commit, members, members.awaited | addresses, reached)
 
     def controllers(self) -> tuple[str, ...]:
-        """On a controller, return the addresses of its group's members. While they are unchanged, return the list from
-        the settings."""
+        """On a controller, return the addresses of its group's members. If they are unchanged, or this peer is not a
+        member, return the list from the settings."""
         state, book, settings = self._state, self._book, self._settings
         members = state.committed_membership
         as_given = {peer: settings.address_of(peer) for peer in settings.peers}

@@ -30,7 +30,7 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, controllers_in, reason_in, reply_array
 
 REPORT_REPEAT_INTERVAL_S = 10.0
-"""If the controllers refuse this peer's address, how long to wait before it is sent again. A leader repeats its report
+"""The longest pause before this peer sends its address again, if the controllers refuse it. A leader repeats its report
 this often: a removed peer that starts again reports its address, too."""
 MEMBER_REPORT_POLL_S = 1.0
 """How often a leader checks whether it has a new membership to report."""
@@ -57,7 +57,7 @@ class AddressReporter:
         return read_stored_epoch_and_shard_use(view)
 
     async def run(self) -> None:
-        """Run until the peer ends."""
+        """Run until the peer ends. Return at once if it knows no controllers."""
         if self._replica.controllers():
             async with trio.open_nursery() as nursery:
                 for task in (self._report_own_address, self._report_members, self._poll_controller_addresses):

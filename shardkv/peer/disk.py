@@ -8,10 +8,10 @@
     cut-entries.N     readable entries that a repair has cut from the log (`shardkv.peer.cut_entries`)
     state.damaged/    the last damaged state/, kept for people who want to examine it
 
-**The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted
-or acknowledged writes, and only that file knew. A missing or damaged state/ is replaced by an empty one. It is filled
-from the log if the log still has its first entry, otherwise from a snapshot of the leader. Until then the peer can
-vote, but it serves nothing.
+**The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted or
+acknowledged writes, and only that file knew. A missing or damaged state/ is replaced by an empty one, unless the peer
+has seen a fork or nothing could fill it. It is filled from the log if the log still has its first entry, otherwise from
+a snapshot of the leader. Until then the peer can vote, but it serves nothing.
 
 **While the peer runs**, `watch_disk` looks once a second: is there enough free space, and do commits return? A commit
 that does not return is as fatal as one that fails. (The Raft core watches the saves of its log itself, with
@@ -174,7 +174,8 @@ def open_or_renew_state(
     renew: Callable[[], None],
 ) -> tuple[T, InitialState]:
     """Open state/ by calling `opened`, and return it with what recovery has found. If state/ has `damage` or cannot be
-    used, `renew` first puts an empty one in its place, and `opened` gets the reason."""
+    used, `renew` first puts an empty one in its place, and `opened` gets the reason. It raises instead of renewing if
+    the peer has seen a fork, or if nothing could fill an empty state/."""
     if not damage:
         try:
             return opened("")

@@ -1,8 +1,8 @@
 """Recognizes data and settings in the first release's format, and words the advice on upgrading them. A peer refuses
 such data, and `shardkv upgrade` converts it.
 
-Its stamp and the `format` of its settings are those of the release after it. But its state/ has no table for keys that
-expire, and its settings have no secret.
+The first release has the same stamp and the same settings `format` as the next one. But its state/ has no table for
+keys that expire, and its settings have no secret.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ def first_release_state_tables(gid: int, *, with_log: bool) -> tuple[str, ...]:
 
 
 def is_old_peer(directory: Path) -> bool:
-    """Return whether this is a peer's directory of the first release. LMDB does not open it, so it may be damaged."""
+    """Return whether this is a peer's directory of the first release. The check does not use LMDB, so it is safe on
+    damaged files."""
     from shardkv.store.data_file import table_names  # which loads LMDB; the settings do without
 
     kinds = [

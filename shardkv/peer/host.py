@@ -74,9 +74,9 @@ async def host(
 ) -> None:
     """Run a replica until `stop` is set, then hand over leadership, write everything to the disk, and close it.
 
-    `methods` has the specs of all methods, including the service's. Returns early if the replica sets its `damage` or
-    `shrink`. Raises `CannotListen` if a port cannot be opened, and `StoreError` after a
-    `copy_deleted_databases_and_fail` of deleted files.
+    `methods` has the specs of all methods, including the service's. Returns early if the replica sets its `damage`,
+    `shrink` or `removed`. Raises `CannotListen` if a port cannot be opened, and `StoreError` if the replica's files
+    were deleted (`copy_deleted_databases_and_fail`).
     """
     try:  # every read of the state machine's tables belongs in here, so that damage leads to a new state/
         replica.report_recovered()

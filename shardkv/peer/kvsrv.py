@@ -58,7 +58,7 @@ CLIENT_WRITE_FAILPOINTS = durable_step("write", "writes of clients, at a kvsrv")
 MAX_QUEUED_OPERATIONS = 8192
 """The most operations that wait for a commit. Further ones are refused."""
 MAX_QUEUED_BYTES = 32 << 20
-"""The most bytes of commands that wait for a commit."""
+"""Once this many bytes of commands wait for a commit, further operations are refused."""
 MAX_OPERATIONS_PER_COMMIT = 256
 """The most operations in one commit."""
 MAX_BYTES_PER_COMMIT = 4 << 20
@@ -186,7 +186,8 @@ class KvServer:
         await trio.sleep_forever()
 
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
-        """See `ReplicatedStateMachine.submit`. `done` is called after the commit."""
+        """See `ReplicatedStateMachine.submit`. `done` is called after the commit, or with `NotTaken` if the operation
+        is refused."""
         if self._closed:
             done(NotTaken("the server is stopping"))
         elif len(self._queue) >= MAX_QUEUED_OPERATIONS or self._queue_bytes >= MAX_QUEUED_BYTES:
@@ -263,8 +264,8 @@ class KvServer:
         anywhere: bool = False,
         caller: Caller | None = None,
     ) -> None:
-        """See `ReplicatedStateMachine.when_readable`. The read is made at once. The last commit contains all writes
-        that were acknowledged."""
+        """See `ReplicatedStateMachine.when_readable`. The read is made at once, unless `caller` is gone or postpones
+        it. The last commit contains all writes that were acknowledged."""
         if caller is not None:
             again = partial(self.when_readable, read, done, early=early, anywhere=anywhere, caller=caller)
             if caller.gone or caller.postpone(again):

@@ -35,7 +35,7 @@ from shardkv.wire.limits import LOCK_LONG_POLL_S
 from shardkv.wire.protocol import LockTurnAction
 
 OFFER_TIMEOUT_S = 0.9
-"""How long after a reply a waiter must ask again, or else be skipped."""
+"""The time after a reply within which a waiter must ask again, or else be skipped."""
 OUT_OF_TURN_AFTER_S = 0.02
 """How old an offer must be before any other waiter may try out of turn."""
 DROP_SILENT_WAITER_S = 5.0

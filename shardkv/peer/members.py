@@ -55,7 +55,8 @@ class GroupMembers:
     addresses: Mapping[int, str]
     """The addresses of the members, as far as the peer knows them."""
     reached: frozenset[int]
-    """The members to which the peer has a connection, and itself. Their addresses are right."""
+    """The members to which the peer has a connection, and the peer itself if it is a member. Their addresses are
+    right."""
 
     def encode(self) -> list[Any]:
         """Return the fields of the reply."""

@@ -29,7 +29,7 @@ class PortFileLimits(NamedTuple):
     redis: int
     """The most connections at the Redis port."""
     warning: str
-    """A warning for the operator if the limits were lowered; otherwise ""."""
+    """A warning for the operator if `limits` was lowered, whatever happened to `redis`; otherwise ""."""
 
 
 def raise_open_file_limit(limits: ServerLimits, redis: int) -> PortFileLimits:

@@ -49,7 +49,7 @@ class UndoLogWriter:
         self._lock = threading.Lock()
 
     def attach(self, rsm: Rsm) -> None:
-        """Record the flushes of `rsm`. Call this before it applies an entry."""
+        """Record the flushes of `rsm`, unless the budget is 0. Call this before it applies an entry."""
         self.trim()
         if isinstance(rsm.machine, GroupMachine) and not self.size_bytes:
             self._initial_copy = InitialCopyDetector(self.budget // SKIP_INITIAL_COPY_BUDGET_DIVISOR)

@@ -55,8 +55,8 @@ async def copy_deleted_databases_and_fail(replica: Replica, gone: list[str]) -> 
 
 @asynccontextmanager
 async def rescuing_after_errors(settings: PeerSettings, on_event: Callable[[Event], None]) -> AsyncIterator[None]:
-    """Run a peer in this block. If it fails while it has deleted files open, `copy_deleted_databases_and_fail` these
-    before it ends.
+    """Run a peer in this block. If it fails while it has deleted files open, copy these before it ends, as
+    `copy_deleted_databases_and_fail` does.
 
     The deletion itself can make a start fail, before there is a replica that would notice it.
     """

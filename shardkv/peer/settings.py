@@ -140,7 +140,7 @@ class PeerSettings(Tuning):
 
     @property
     def membership(self) -> Membership:
-        """The first members of the group. This is entry 1 of the log on all its peers."""
+        """The members that these settings name. A new group has them as entry 1 of its log."""
         return Membership(tuple(Member(p, self.incarnations[p]) for p in sorted(self.incarnations)), level=self.level)
 
     @property

@@ -164,7 +164,7 @@ class ReplicaStatus(TypedDict):
     recover_to: NotRequired[list[int] | None]
     needs_snapshot: NotRequired[bool]
     repaired: NotRequired[list[str]]
-    """What the last start has repaired."""
+    """What the last start has repaired, and `ROLLED_BACK_NOTE` if that applies."""
     past: NotRequired[UndoLogStatus]
     scrub: NotRequired[ScrubStatus]
     members: NotRequired[list[list[Any]]]
