@@ -47,9 +47,9 @@ class Cuts(NamedTuple):
     delays: Sequence[tuple[str, str, float]] = ()
 
     def delay_s(self, source: str, target: str) -> float:
-        """Return the delay of a message from `source` to `target`, or `inf` if it never arrives. A peer on no side
-        reaches every peer that is not isolated. If a link has several delays, the last one applies, unless one of them
-        is a cut."""
+        """Return the delay of a message from `source` to `target`, or `inf` if it never arrives. The partition does not
+        affect a peer that is on no side. If a link has several delays, the last one applies, unless one of them is a
+        cut."""
         is_alone = source in self.isolated or target in self.isolated
         if source != target and (is_alone or sum(source in side or target in side for side in self.sides) == 2):
             return inf

@@ -1,10 +1,11 @@
 """A whole cluster on this machine, in one directory: `LocalCluster`. `shardkv.places` lists its files.
 Every `up` brings the settings of the peers up to date.
 
-**The rule**: everything can be repeated. If a method is cancelled, or the process is killed, the cluster stays as it
-is at that moment; call the method again. (A cancelled `up` first ends the peers that it started.) Methods that start
-or stop something take the lock of the directory, so two commands do not undo each other's work. They release it
-before they wait for the cluster, which may need a peer to be started.
+**The rule**: everything can be repeated. If a method is cancelled, or the process is killed, the cluster stays as it is
+at that moment; call the method again. (A cancelled `up` first ends the peers that it started, unless it has finished
+copying the keys of a source.) `up`, `down`, `start`, `add_group` and `remove_group` take the lock of the directory, so
+two commands do not undo each other's work. They release it before a long wait for the cluster, which may need a peer to
+be started.
 
 If `shardkv init` made the cluster, its peers are run by `shardkv serve`, perhaps on other machines. Then this class
 can only ask them for their state, and to end.
@@ -410,8 +411,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Create the cluster if there is none, start the peers that do not run, and wait until it can be used: each
         group has a leader, there is a first configuration, and the peers know the tokens.
 
-        Raises `ClusterError` or `SettingsError` if this takes longer than `limit_s`. The started peers keep running
-        then. If a peer cannot run but its group can work without it, the report's `troubles` says why.
+        Raises `SettingsError` and `ClusterError`, the latter also if one step takes longer than `limit_s`. The started
+        peers keep running then. If a peer cannot run but its group can work without it, the report's `troubles` says
+        why.
         """
         report = UpReport()
         try:
@@ -727,7 +729,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         await self._running_process(name).kill()
 
     async def stop(self, name: str) -> None:
-        """Shut the peer `name` down cleanly, after it has handed over its leadership."""
+        """Ask the peer `name` to hand over its leadership and shut down. In a `shardkv up` cluster, signals follow if
+        it does not."""
         if not self.manifest.local:
             async with open_cluster(self.manifest) as remote:
                 address = (await remote.addresses()).get(name)
@@ -847,7 +850,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return manifest, report
 
     async def remove_group(self, gid: int, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
-        """Let a group leave, then end its peers. The directories stay, so it can be added again. May be repeated."""
+        """Let a group leave, then end its peers if `up` runs them. The directories stay, so it can be added again. May
+        be repeated."""
         async with self._wait_for_lock():
             await refresh_manifest(self.folder)
         manifest = self.manifest

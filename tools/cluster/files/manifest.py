@@ -194,8 +194,9 @@ class Manifest(Tuning):
         """Write the files of a group's peers, or bring them up to date. `routes` is keyed by peer name.
 
         Comments are kept, and so are all keys that the manifest does not set. Values that the operator has set for
-        `OVERRIDABLE_KEYS` are kept too, except for the keys in `overrule`. Returns a line for each other value that was
-        replaced. Raises `SettingsError` for a file with a mistake, and leaves it as it is.
+        `OVERRIDABLE_KEYS` are kept too, except for the keys in `overrule`. Returns a line for each value that was
+        replaced, except for `format`, `routes` and the keys in `overrule`. Raises `SettingsError` for a file with a
+        mistake, and leaves it as it is.
 
         `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them.
         """

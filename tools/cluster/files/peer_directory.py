@@ -131,8 +131,8 @@ def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
 
 
 def refuse_new_peer_with_data(settings: PeerSettings) -> None:
-    """Raise `CannotOpen` if a peer that is about to start for the first time already has data. The data is not moved
-    aside, because it may be the settings file that is outdated."""
+    """Raise `CannotOpen` if a peer that is about to start for the first time already has a log/, or data of a distant
+    incarnation. The data is not moved aside, because it may be the settings file that is outdated."""
     own = own_incarnation(settings)
     if own is not None and abs(own - settings.incarnation) >= MAX_INCARNATION_DISTANCE:
         raise CannotOpen(_incarnation_mismatch_text(settings, own))

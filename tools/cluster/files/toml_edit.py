@@ -20,7 +20,7 @@ class TomlEdit:
     """A pending edit of one TOML file. If the file does not exist, it starts with the values `new`. Raises
     `SettingsError`.
 
-    tomlkit is slow to import, so it is used only if there are comments or formatting to preserve.
+    tomlkit is slow to import, so it is used only to add a comment, or to preserve comments or formatting.
     """
 
     def __init__(self, path: Path, new: Mapping[str, Any] | None = None) -> None:

@@ -280,8 +280,8 @@ async def _replace_lost_disk(
 
 async def create_first_config_when_leader(settings: PeerSettings, on_event: Callable[[Event], None]) -> None:
     """Create the cluster's first configuration, with all shards in this peer's group, once this peer is the group's
-    leader. Run this alongside a peer of a shard group. Return as soon as a configuration exists, or if the group has
-    had shards."""
+    leader. Run this alongside a peer of a shard group. Return as soon as a configuration exists, or if this peer leads
+    and finds that its group has had shards."""
     own, addresses = settings.address_of(settings.peer) or "", [address_text(at) for at in settings.peers.values()]
     from_when, last_reported = float("inf"), ""
     async with network(settings.cluster, settings.secret) as rpc:

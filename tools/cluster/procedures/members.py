@@ -2,7 +2,7 @@
 
 **The rule**: the group decides, and the files follow. Each command first has the change committed, and then brings
 `cluster.toml` in line with what the group says. So it can be killed anywhere and run again, and the file never names a
-peer that was not accepted. The directory's lock is free while a command waits for the group.
+peer that was not accepted. The directory's lock is free while a command waits for the group to commit its change.
 """
 
 from __future__ import annotations
@@ -286,8 +286,8 @@ async def _cluster_knows_group_addresses(change: _MemberAndFileChange, addresses
 
 
 async def quorum_warning_for_stop(cluster: LocalCluster, name: str, *, is_stopped: bool = False) -> str:
-    """Return a one-line warning if the group of the peer `name` has no majority without it, or if that cannot be
-    determined. Otherwise return "".
+    """Return a one-line warning if the group of the peer `name` loses its majority by this stop, or if a refused token
+    hides whether it does. Otherwise return "".
 
     Call this again with `is_stopped` after stopping the peer, because another command may have stopped another peer at
     the same time.

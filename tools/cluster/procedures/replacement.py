@@ -1,7 +1,7 @@
 """`shardkv peer replace`: give a peer a new disk if the old one is lost.
 
-The new disk gets the same name and the same place in the group. The command needs the settings file of the peer,
-however old: the group says who its members are. It does this:
+The new disk gets the same name and the same place in the group. Outside a `shardkv up` cluster, the command needs the
+settings file of the peer, however old: the group says who its members are. It does this:
 
 1. Ask the group to accept a new incarnation of the peer (`shardkv.raftlog.membership`). This needs a majority without
    the peer.
@@ -11,8 +11,8 @@ however old: the group says who its members are. It does this:
 4. Create the new directory. The peer will recover its data from the group.
 5. Start the peer, if `shardkv up` runs this cluster.
 
-**The rule**: the command can be interrupted anywhere and repeated. Until it has finished, the peer does not start.
-Each try uses a new incarnation.
+**The rule**: the command can be interrupted anywhere and repeated. Between steps 2 and 4, the peer does not start. Each
+try uses a new incarnation.
 """
 
 from __future__ import annotations
