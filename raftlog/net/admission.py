@@ -31,8 +31,8 @@ class Admission:
         """For each token id, the last client whose first connection was refused."""
 
     def make_room(self, hello: Hello, role: Role) -> str:
-        """Close idle spare connections until the caller of `hello` fits. Return "" if it is admitted, or else the
-        reason for refusing it."""
+        """Close idle spare connections until the caller of `hello` fits. None is closed for a client that has a
+        connection already. Return "" if the caller is admitted, or else the reason for refusing it."""
         while True:
             reason, rivals = self._limit_reached(hello, role)
             if not reason or (

@@ -78,7 +78,8 @@ class Unresolved(CallFailed):
 
 
 class TooLong(CallFailed):
-    """The request is longer than the protocol or this server's settings allow. It was not sent."""
+    """The request is longer than the protocol or this server's settings allow, or cannot be encoded. It was not
+    sent."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, sent=False)
@@ -145,7 +146,8 @@ class Transport(Protocol):
     requests_sent: int
     """The number of `messages.Request` messages handed to the network so far. Each message in a frame counts."""
     on_broken: Callable[[int], None]
-    """Called with the number of another peer when the connection to it breaks, for example because it was killed."""
+    """Called with the number of another peer when the connection to it breaks, for example because it was killed. It is
+    not called for a peer that only stops sending keepalives."""
     on_unreachable: Callable[[int], None]
     """Called with a peer's number after `on_broken`, for each of the next `MAX_REPORTED_REDIALS` dials that is refused
     or closed without an answer. It is not called for a peer that answers, even with a rejection, or for a dial that

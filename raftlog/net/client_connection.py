@@ -77,8 +77,8 @@ class Quota:
         self._even_at = 0.0
         """The time at which the other tokens will have had as much server time as this one."""
         self.unanswered = 0
-        """The number of unanswered requests of this token's clients, excluding those postponed until their client reads
-        its replies."""
+        """The number of unanswered requests of this token's clients, excluding those that rest, or are postponed until
+        their client reads its replies."""
         self.unanswered_bytes = 0
         self.new_clients_from = -math.inf
         """The time until which new clients of this token must wait (see `ADMIT_DELAY_PER_ABANDONED_REQUEST_S`)."""

@@ -59,7 +59,8 @@ processed until the whole frame has arrived."""
 MAX_BATCH_ITEMS = 4096
 """The most messages, requests or replies in a frame. 8 MiB of the smallest requests would take a second to process."""
 MAX_REQUEST_CBOR_VALUES = 1 << 13
-"""The most CBOR values in a request, including nested ones."""
+"""The most CBOR values in a request, including nested ones. It is checked only in frames that are large enough to be
+split (`split_into_smaller_frames`)."""
 MAX_TERM = 1 << 62
 """The highest term accepted in a message. No group has that many elections, and a peer that adopted a higher term would
 soon be unable to store the next one."""
@@ -437,8 +438,8 @@ def split_into_smaller_frames(
     """Split the `body` of a frame of requests into bodies of about `part_bytes`, without splitting a request.
 
     This bounds the time to decode a part: 16 KiB takes at most a millisecond. A part has at most `part_requests`
-    requests, so that no request is decoded before its turn. Raises `CodecError` if the frame is malformed or has more
-    than `most` requests.
+    requests, so that no request is decoded before its turn. Raises `CodecError` if the frame has more than `most`
+    requests, or is too malformed to be split.
     """
     if len(body) <= min(part_bytes, part_requests, most):
         yield body

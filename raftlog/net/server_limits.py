@@ -28,7 +28,8 @@ class ServerLimits:
     frame_requests_max: int = MAX_BATCH_ITEMS
     """The maximum number of requests in a client's frame. Clients learn this and `frame_bytes_max` in the handshake."""
     clients_of_token_max: int = 768
-    """The most clients with the same token."""
+    """The most clients with the same token. It does not apply to callers without a token, or to an administrator's
+    calls about the peer itself."""
     turn_ms: int = 1
     """How long the server works for one token before others have their turn. See `Quota`."""
     turn_requests: int = 64
@@ -38,7 +39,8 @@ class ServerLimits:
     """While other tokens are served, a token with this many bytes of unanswered requests waits."""
     clients_max: int = 896
     """The most clients. It is lower than `connections_max`, so there is always room for peers. A sixteenth of the
-    places is only for the role `admin` and for the calls of peers, so that a token can always be removed."""
+    places is only for the role `admin` and for the calls of peers, so that a token can always be removed. An
+    administrator's calls about the peer itself may exceed the limit."""
     connections_max: int = 960
     """The most connections, of clients and peers. Each further one closes a connection that has not proved a
     token (see `pending_connections`). Most systems allow a process 1024 open files."""
@@ -66,8 +68,8 @@ class ServerLimits:
     arriving_s: float = 60.0
     """How long a request may take to arrive completely."""
     idle_s: float = 600.0
-    """A client that sends nothing for this long, and waits for nothing, is disconnected. Its next call connects
-    again."""
+    """A client that sends nothing for this long, and waits for no reply, is disconnected. A resting request
+    (`Request.rest`) does not prevent that. Its next call connects again."""
     silence_s: float = 30.0
     """A client or peer that reads nothing for this long is disconnected."""
 

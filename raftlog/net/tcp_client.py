@@ -63,7 +63,8 @@ MAX_CONCURRENT_DIALS = 16
 """The maximum number of concurrent dials to one address by all clients in one event loop. Hundreds of TLS handshakes
 would slow each other down until all time out, again and again."""
 UNANSWERED_WINDOW_BYTES = 4 << 20
-"""The most bytes of unanswered requests to one server. A single longer request is allowed."""
+"""The most bytes of unanswered requests on one connection. A single longer request may exceed it, and so may small ones
+(`WINDOW_EXEMPT_REQUEST_BYTES`)."""
 WINDOW_EXEMPT_REQUEST_BYTES = 4 << 10
 """The size up to which a request bypasses `UNANSWERED_WINDOW_BYTES`: it waits neither for room, nor behind requests
 that do."""
@@ -132,8 +133,8 @@ class _Connection:
     """The calls to one group at one address. `calls` are the calls without a reply. Those in `unsent` have not been
     sent yet.
 
-    **The rule**: the task of each call in `calls` sleeps. Whoever ends a call removes it first, so it is ended only
-    once.
+    **The rule**: a call in `calls` has a sleeping task, or none after a `ReplyPending`. Whoever ends a call removes it
+    first, so it is ended only once.
     """
 
     def __init__(
@@ -378,7 +379,7 @@ class TcpRpcClient:
         self.requests_sent = 0
         self.peers_lost = 0
         """A counter that rises when the last connection to a peer ends, or when dialling a shard group's peer fails.
-        That peer may be restarting. A dead controller counts only once, because clients dial it again and again."""
+        That peer may be restarting. A dead controller counts only once. Connections without a gid never count."""
         self._token = token
         self._cluster = cluster_id
         self._routes = routes or {}

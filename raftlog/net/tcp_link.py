@@ -194,7 +194,8 @@ class ClientHandshake:
 
     def answer_to(self, welcome: Welcome) -> bytes | None:
         """Return the frame with the proof that the server asks for, or None if this was its last answer. Raises
-        `HandshakeRefused` if the server does not know the token."""
+        `HandshakeRefused` if the server asks for a proof, or welcomes a caller with a token, without proving that it
+        knows the token."""
         if welcome.answer is HandshakeStatus.PROVE and self._token is not None and len(welcome.nonce) == NONCE_BYTES:
             wanted = server_proof(self._token.verifier, self._transcript, welcome.nonce)
             if hmac.compare_digest(wanted, welcome.proof):
@@ -307,7 +308,8 @@ class ProblemRateLimiter:
         self._held_back = 0
 
     def __call__(self, text: str, about: str = "") -> None:
-        """Report `text`, unless the same problem (`about`, or else the text) was reported recently."""
+        """Report `text`, unless the same problem (`about`, or else the text) was reported recently, or too many others
+        were."""
         now = trio.current_time()
         self._reported_at = {key: at for key, at in self._reported_at.items() if now - at < PROBLEM_REPORT_WINDOW_S}
         text, about = text[:MAX_PROBLEM_REPORT_CHARS], (about or text)[:MAX_PROBLEM_REPORT_CHARS]

@@ -244,8 +244,8 @@ class TcpServer:
             self.flush()
 
     def notify_still_working(self, keepalive: bytes = KEEPALIVE_WORKING) -> None:
-        """Tell the clients that wait that the server is working on their requests. Otherwise they would time out and
-        send them again, which takes even longer."""
+        """Tell the clients that wait that the server is working on their requests, at most once per
+        `WORKING_KEEPALIVE_GAP_S`. Otherwise they would time out and send them again, which takes even longer."""
         now = trio.current_time()
         if now >= self._next_working_keepalive_at:
             self._next_working_keepalive_at = now + WORKING_KEEPALIVE_GAP_S

@@ -151,7 +151,8 @@ class SharedConnection:
         self._run_guarded(self._send, direct_calls)
 
     def read(self) -> list[BorrowedConnectionCall] | None:
-        """Return the direct calls whose replies have arrived. None if there was nothing to read.
+        """Return the direct calls whose replies have arrived. None if there was nothing to read, or the connection has
+        ended.
 
         Call this before sending a write request. The server may have closed the connection while nobody was watching,
         and a write that was never sent is known to have had no effect.

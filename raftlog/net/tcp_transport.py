@@ -135,7 +135,7 @@ class TcpTransport:
             self._nursery.start_soon(self._keep_connected, peer, link)
 
     def dial_now(self, peer: int) -> None:
-        """Cut short the backoff before the next dial of `peer`, which has shown that it is running."""
+        """Cut short the backoff after a failed dial of `peer`, which has shown that it is running."""
         link = self._links.get(peer)
         # Only after a failed dial: two peers whose connections keep breaking would otherwise wake each other forever.
         if link is not None and link.failures and link.outbox is None:
