@@ -30,8 +30,8 @@ FOLLOWER_LEVEL_TIMEOUT_S = 5.0
 
 
 class UpgradeResult(NamedTuple):
-    """The cluster's level, and whether a group had a lower one before. `unchecked` names the peers whose version is
-    not known, and why."""
+    """The cluster's level, and whether a group had a lower one, or no identity, before. `unchecked` names the peers
+    whose version is not known, and why."""
 
     level: int
     raised: bool

@@ -1,7 +1,7 @@
 """Calls about peers: their state, the leader of a group, a replacement, a shutdown. `shardkv.peer.admin` answers them.
 
-All functions take an `RpcClient`, which `network` opens. An address is `host:port`. `controller_client` makes the
-client for the controllers.
+Most calls take an `RpcClient`, which `network` opens. An address is `host:port`. `controller_client` makes the client
+for the controllers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The health survey of a running cluster, for `shardkv status`. `shardkv.tools.cluster.remote.health` says what the
 peers' answers mean.
 
-If a problem may be transient, such as an election, a shard move or a lag, all peers are polled again for up to
-`PROBLEM_GRACE_PERIOD_S`. At the end a client reads each shard, as a program would.
+If a problem may be transient, such as an election, a shard move or a lag, all peers are polled again for about
+`PROBLEM_GRACE_PERIOD_S`, or longer with long election timeouts. At the end a client reads each served shard, as a
+program would.
 """
 
 from __future__ import annotations
@@ -126,8 +127,8 @@ async def _with_controller_view(situation: Situation, view: ControllerView) -> S
 
 
 async def _poll_until_settled(cluster: RunningCluster, situation: Situation, only: int | None = None) -> Health:
-    """Poll the cluster until no transient problem is left, or for about `PROBLEM_GRACE_PERIOD_S`, and return its
-    health. With `only`, wait just for that group.
+    """Poll the cluster until no transient problem is left, or for about `PROBLEM_GRACE_PERIOD_S` plus
+    `Health.election_s`, and return its health. With `only`, wait just for that group.
 
     Followers get that long to reach the first commit index that their leader reported. A shard counts as unserved only
     if it was unserved in every poll.

@@ -42,7 +42,7 @@ class Situation:
     `shardkv.ctrler.first_change`)."""
     members: frozenset[int] = frozenset()
     """The gids in the current configuration and in the next one. If the controllers have not reported those, the active
-    shard groups in `cluster.toml`."""
+    shard groups in `cluster.toml`, or none in a survey."""
     left_out: frozenset[int] = frozenset()
     retired: frozenset[int] = frozenset()
     """The groups that were given up for good (see `shardkv.ctrler.repairs`)."""
@@ -85,7 +85,8 @@ class Situation:
     controllers: Mapping[str, str] = field(default_factory=dict)
     """The controllers' addresses, by name."""
     unstarted: Sequence[int] = ()
-    """The controllers' incarnations, or empty if the manifest or a peer shows that they have run."""
+    """The controllers' incarnations, or empty in a `shardkv up` cluster, or if the manifest or a peer shows that they
+    have run."""
     running: frozenset[str] = frozenset()
     on_disk: Mapping[str, Path] = field(default_factory=dict)
     """The directory of each peer whose data is available on this machine, by name. (`running` has the peers that
