@@ -51,8 +51,8 @@ class FailedTest:
     raised_at: str = ""
 
     def headline(self) -> str:
-        """Return the first line of the error message, shortened. The exception's class is prefixed unless it is a plain
-        assertion failure with a message."""
+        """Return the first line of the error message, shortened. The exception's class is prefixed unless it is a
+        failed assertion or `pytest.fail` with a message."""
         first = self.message.strip().partition("\n")[0]
         first = first.removesuffix(":")
         if not first or self.error not in ("AssertionError", "Failed"):

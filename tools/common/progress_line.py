@@ -57,7 +57,7 @@ class ProgressLine:
         self.draw()
 
     def draw(self) -> None:
-        """Show the line, unless the work has only just begun, or the line on the screen is recent."""
+        """Show the line, unless the work has only just begun, the line on the screen is recent, or `TERM` is "dumb"."""
         now_s = _now_s()
         is_recent = self._drawn_s is not None and now_s - self._drawn_s < REDRAW_INTERVAL_S
         if now_s - self._began_s < SHOW_PROGRESS_AFTER_S or is_recent or os.environ.get("TERM") == "dumb":

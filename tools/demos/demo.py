@@ -10,7 +10,7 @@ Then the killed peer starts again. It has recovered only if all this is true:
 * Before it opens a port, it reports the same last position, term and configuration that `inspect info` found in the
   dead directory.
 * It has the same state hash as its peers at the same position.
-* Another controller is killed, so that a majority needs the restarted peer. A query and a change still succeed.
+* Other controllers are killed until a majority needs the restarted peer. A query and a change still succeed.
 
 What it has recovered is read from its directory while it is dead: the snapshot in state/, and the entries after it that
 log/ knows to be committed.
