@@ -1,8 +1,8 @@
 """Files and paths as people save and type them. Everything that reads a user's text file does so through this module,
 and so does everything that writes a page or a report.
 
-A file is UTF-8, or UTF-16 or UTF-32 as Windows writes it, with or without a byte order mark. Its lines may end in LF,
-CRLF or CR. Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
+A file is UTF-8 or UTF-16, with or without a byte order mark, or UTF-32 with one. Its lines may end in LF, CRLF or CR.
+Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
 
 Clients, peers and commands all import this module, so it must stay cheap.
 """

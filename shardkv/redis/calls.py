@@ -169,8 +169,8 @@ class MultiCallCommandHandlers:
         return shard, start
 
     def _new_cursor(self, shard: int, start: bytes, before: int) -> int:
-        """Create a random cursor that continues at the key `start` of `shard`. Each SCAN has its own cursors, so it
-        cannot invalidate another's."""
+        """Create a random cursor that continues at the key `start` of `shard`. Each SCAN has its own cursors. Beyond
+        `MAX_SCAN_CURSORS`, the oldest of any SCAN is forgotten."""
         # Never 0, which means that the scan has ended.
         number = self._random.getrandbits(CURSOR_BITS) | 1
         self._cursors[number] = shard, start, before
@@ -226,7 +226,8 @@ class MultiCallCommandHandlers:
     async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
         """Run the script that extends a lock: add `ttl` ms to the ttl of `key`, or replace the ttl if `replace` is "1".
 
-        Returns 1, or 0 if the key does not have the value `token`, has no ttl, or has changed meanwhile.
+        Returns 1, or 0 if the key does not have the value `token`, has no ttl, or has changed meanwhile. A new ttl of 0
+        or less changes nothing, and returns 1.
         """
         row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
         if row is None or row.value != token or row.ttl_ms is None:

@@ -21,7 +21,8 @@ from shardkv.redis.protocol import CommandReader, encode
 
 READABLE, WRITABLE = select.POLLIN, select.POLLOUT  # epoll has the same numbers, but macOS lacks its names
 MAX_BATCHED_COMMANDS, MAX_BATCHED_COMMAND_BYTES = 64, 256 << 10
-"""The most pipelined commands of one connection that are done as one batch, and the limit on their bytes."""
+"""The most pipelined commands of one connection that are done as one batch, and the size in bytes at which a batch
+takes no more."""
 UNREAD_HARD_LIMIT_FACTOR = 8
 """The hard limit on unread replies, as a multiple of `unread_all_max`. Replies to writes and ECHO cannot be held back,
 so they may exceed the soft limit."""

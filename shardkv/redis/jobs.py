@@ -63,9 +63,9 @@ async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead
 class ActionBatch:
     """A batch of actions of one kind, which run through a shardkv client.
 
-    In each shard their steps form a transaction, in the order of the actions. There is no order between shards, so
-    several actions that write must be in one shard. Only steps that are transactions themselves are all or nothing
-    across several keys. When `gone` returns true, nobody wants the replies, and nothing more is read.
+    In each shard, the steps of writes go into one or more transactions, in the order of the actions. There is no order
+    between shards, so several actions that write must be in one shard. Only steps that are transactions themselves are
+    all or nothing across several keys. When `gone` returns true, nobody wants the replies, and nothing more is read.
     """
 
     def __init__(self, client: Client, actions: Sequence[Action], gone: Callable[[], bool] = lambda: False) -> None:
@@ -173,7 +173,7 @@ class ActionBatch:
         await call_each(numbers, lambda shard: self._write(numbers[shard]))
 
     async def _write(self, numbers: Sequence[int]) -> None:
-        """Do the steps in one shard. Only DEL may need several transactions."""
+        """Do the steps in one shard. Only a DEL may be split over several transactions."""
         part: list[int] = []
         for _, group in groupby(numbers, lambda number: self._steps[number][0]):
             steps = list(group)

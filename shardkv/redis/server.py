@@ -14,7 +14,7 @@ overtakes another command.
 * An unknown outcome is an error reply. The connection stays open, because clients send a command again when it breaks.
 * A bug fails the commands that it hits (`shardkv.failures`). If it is not known which those are, the connection is
   closed.
-* Every limit is checked before memory is used.
+* No memory is reserved for a length or a count that a client only announces.
 """
 
 from __future__ import annotations
@@ -103,7 +103,8 @@ from shardkv.wire.replies import (
 )
 
 COMMAND_DEADLINE_S = 4.0
-"""How long a command may take. Clients give up after about five seconds, and then send it again."""
+"""The deadline of each call that a command makes, and of its wait for a `_TokenQuota`. Clients give up after about five
+seconds, and then send it again."""
 FORWARDING_CLIENTS_PER_TOKEN = 8
 """How many shardkv clients, each with its own session, send the commands of one token to other peers."""
 MAX_EPOLL_EVENTS = 128

@@ -1,6 +1,7 @@
 """The checks of a client's arguments, before anything is sent.
 
-A wrong type raises `TypeError`, and a value over a limit raises `Refused`. The servers check everything again.
+A wrong type raises `TypeError`, and so does a ttl or a scan's limit that is out of range. Other values over a limit
+raise `Refused`. The servers check everything again.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ VERSION_IS_NOT_TTL_HINT = "A version is no time to live: that is `ttl`"
 
 
 def key_bytes(key: Any) -> bytes:
-    """Return a key as bytes. A str is encoded as UTF-8; any bytes-like object is taken as it is."""
+    """Return a key as bytes. A str is encoded as UTF-8; bytes, a bytearray or a memoryview is taken as it is."""
     if type(key) is bytes and len(key) <= MAX_KEY_BYTES:
         return key
     if isinstance(key, str):
@@ -32,7 +33,8 @@ def key_bytes(key: Any) -> bytes:
 
 
 def value_bytes(value: Any) -> bytes:
-    """Return a value as bytes. Any bytes-like object is accepted. A str is not: only the caller knows its encoding."""
+    """Return a value as bytes. A bytearray or a memoryview is accepted too. A str is not: only the caller knows its
+    encoding."""
     if type(value) is bytes and len(value) <= MAX_VALUE_BYTES:
         return value
     return _check_or_refuse(checked_value, _as_bytes("value", value))

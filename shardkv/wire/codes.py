@@ -11,7 +11,7 @@ from shardkv.wire.limits import (
 )
 
 MAX_REASON_CHARS = 200
-"""The longest reason in a reply, in characters."""
+"""The length, in characters, to which the text of an exception is cut for a reply, and each field for `Reply.why`."""
 
 
 class Code(IntEnum):
@@ -36,13 +36,14 @@ class Code(IntEnum):
     STALE = 7
     """[num] No effect. The shard has already seen this greater `num`."""
     GONE = 8
-    """[] The shard was frozen and deleted here under the same `num`."""
+    """[] The shard was deleted here under the same `num`. For BACKUP_PAGE: this peer does not have the view."""
     REFUSED = 9
     """[why] No effect. This is not allowed in the current state."""
     TOO_LARGE = 10
     """[why] No effect. Something is over a limit."""
     NO_SPACE = 11
-    """[] No effect. The disks are short of space, here or at too many other peers. Deletes are still accepted."""
+    """[] No effect. The disks are short of space, here or at too many other peers. Deletes are still accepted, as long
+    as the reserve lasts."""
     BAD_REQUEST = 12
     """[why] No effect. The request or command does not have this format."""
     RESUME = 13
@@ -61,8 +62,8 @@ class Code(IntEnum):
     SEVERAL_SHARDS = 19
     """[why] No effect. The keys of a transaction are in several shards."""
     BEHIND = 20
-    """[position] A WATCH cannot continue after its position. The shard's current position is `position`. Read the keys
-    again."""
+    """[position] A WATCH or CHANGES cannot continue after its position. The shard's current position is `position`.
+    Read the keys again. For READ_LIVE, the field is 0 and the copy must start again."""
 
 
 FIELD_COUNT_BY_ERROR_CODE: dict[Code, int] = {

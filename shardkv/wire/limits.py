@@ -14,7 +14,7 @@ MAX_KEY_BYTES = 400
 """The longest key, in bytes. The empty key is allowed."""
 
 MAX_CBOR_ITEMS_PER_COMMAND = 4096
-"""The most CBOR items in a command. The longest has a list of addresses."""
+"""The most CBOR items in a command. A transaction with many nested ones can exceed it."""
 
 MAX_VALUE_BYTES = MAX_COMMAND_BYTES
 """The largest value, in bytes. The client, the server and the state machine check it."""

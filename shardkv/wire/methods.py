@@ -51,7 +51,7 @@ class Dispatch(Enum):
     WRITE = auto()
     """The call is proposed to the log, and answered when it is applied."""
     READ = auto()
-    """The leader reads its state, when a majority has confirmed that it leads."""
+    """The leader reads its state, once a majority or its lease has confirmed that it leads."""
     READ_ANYWHERE = auto()
     """Any peer reads its own state."""
     WATCH = auto()

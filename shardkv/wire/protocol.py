@@ -356,7 +356,7 @@ ShardHandoverCommand = Freeze | InstallChunk | Install | Note | LiveChunk
 """The commands that take a shard from one group to another."""
 
 GroupWideCommand = Expire | RaiseFloor | ListShards | Identify
-"""The commands that are not for one shard."""
+"""The commands that can concern all shards of the group."""
 
 Command = KeyCommand | ShardHandoverCommand | DeleteShard | Keep | Revoke | GroupWideCommand
 

@@ -17,9 +17,9 @@ from shardkv.wire.limits import (
 class Summary(NamedTuple):
     """What a frozen shard contains. The source sends it, and the target compares its copy with it.
 
-    `size` counts the bytes of all keys and values. `hash` and `session_hash` are sums over all rows and all sessions,
-    so they do not depend on the order. `changes`, `removed`, `time_ms` and `floor` are those of the shard's record.
-    `last` is the last position, b"" if the shard is empty. Send it with `pack_summary`.
+    `size` counts the bytes of all keys and values, and 8 for each expiry time. `hash` and `session_hash` are sums over
+    all rows and all sessions, so they do not depend on the order. `changes`, `removed`, `time_ms` and `floor` are those
+    of the shard's record. `last` is the last position, b"" if the shard is empty. Send it with `pack_summary`.
     """
 
     rows: int
@@ -43,7 +43,8 @@ _COUNTER_BITS_PER_CONFIG = 40
 
 
 def counter_base_of_config(num: int) -> int:
-    """Return a number above all ticks and change numbers that a shard can have reached before configuration `num`."""
+    """Return a number above all ticks and change numbers that a shard can have reached before configuration `num`; 0
+    for configuration 1."""
     return 0 if num == 1 else num << _COUNTER_BITS_PER_CONFIG
 
 
@@ -143,7 +144,8 @@ def is_frozen_position(position: bytes) -> bool:
 
 
 def split_position(position: bytes) -> tuple[bytes, int]:
-    """Split a `encode_live_copy_position` into its position and its mark. An ordinary position has the mark 0."""
+    """Split the result of `encode_live_copy_position` into its position and its mark. An ordinary position has the mark
+    0."""
     if not is_live_position(position):
         return position, 0
     return position[1 + _CHANGE_MARK_BYTES :], int.from_bytes(position[1 : 1 + _CHANGE_MARK_BYTES], "big")
