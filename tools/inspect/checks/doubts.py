@@ -224,8 +224,8 @@ class AvailableDisks(PeerCache):
     # --- what is absent ----------------------------------------------------------------------------------------------
 
     def unread(self, gids: Collection[int] | None = None) -> list[Doubt]:
-        """Return a doubt for each missing or unreachable directory of the groups `gids` (None for all), and for each
-        damaged directory of any group."""
+        """Return a doubt for each missing or unreachable directory that may belong to the groups `gids` (None for all),
+        and for each damaged directory of any group."""
         doubts = [Doubt("unread", _gid_of(place), f"{place.name} is missing or empty") for place in self.scope.lost]
         for place, error in self.errors.items():
             # A peer that is only out of reach may be intact. Any other error is damage.
@@ -384,7 +384,8 @@ class AvailableDisks(PeerCache):
 def mismatch_doubts(
     members: ClassifiedDisks, event_logs: Mapping[Path, EventLogSummary | None], explained: Collection[int] = ()
 ) -> Iterator[Doubt]:
-    """Yield a doubt for each group that, by the verdict's checks, has lost entries or has peers whose states differ.
+    """Yield the doubts about each group that, by the verdict's checks, has lost entries or has peers whose states
+    differ.
 
     `event_logs` has the peers' event logs, which were read before their disks. The groups in `explained` are checked
     only against those event logs.
@@ -447,7 +448,7 @@ def doubts_of_peer(peer: PeerWithSiblings, last: int | None = None) -> list[Doub
     """Return the doubts that the sibling directories raise about one peer: it is behind, or its group has forked or is
     an old copy.
 
-    Absent peers raise no doubt here. With `last`, only the entries up to that index matter.
+    Absent peers raise no doubt here. With `last`, the peer counts as behind only if it lacks an entry up to that index.
     """
     if not peer.siblings or peer.summary is None or peer.summary.store == "kvsrv":
         return []

@@ -30,8 +30,9 @@ class WriteOnlyOnOldDisk(NamedTuple):
 class OldDiskWrites(NamedTuple):
     """The result of comparing the disk of a replaced or removed peer with its group `gid` (None if unknown).
 
-    `unshared` lists the writes that only the old disk has, and is None if the comparison was not possible.
-    `extends_past` is true if the disk has the entries just before the oldest one that the group still keeps.
+    `unshared` lists the writes that only the old disk has, and is None if the comparison was not possible or they have
+    more than `MAX_KEYS_ONLY_ON_OLD_DISK` key changes. `extends_past` is true if the disk has the entries just before
+    the oldest one that the group still keeps.
     """
 
     place: Path

@@ -30,8 +30,8 @@ from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 
 def damage_findings(disk: InspectedDisk, group: ReplicaGroup | None, whole: bool) -> Iterator[Finding]:
-    """Report the problems that `verify` has found in one directory. All damage goes into one finding. `whole` says
-    whether the directory is in a folder that holds a whole cluster."""
+    """Report the problems that `verify` has found in one directory. All damage, except that in past/, goes into one
+    finding. `whole` says whether the directory is in a folder that holds a whole cluster."""
     place = str(disk.place)
     damages = disk.damage
     # These are a half-installed snapshot, or an empty state behind a compacted log. The peer repairs both when it runs.
@@ -160,7 +160,7 @@ def _is_controller(disk: InspectedDisk) -> bool:
 
 
 def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: Kind, whole: bool) -> str:
-    """Choose the advice for a damaged disk whose group has other voters."""
+    """Choose the advice for a damaged disk whose group has other voters, or whose own log can rebuild its state."""
     if_lost = lost_disk_advice(
         group.gid, disk.place, replace_disk_command(disk), usable_voters(group), group.size, whole=whole
     )
@@ -336,8 +336,8 @@ def crash_notes(
 
 
 def hint_if_maybe_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Finding:
-    """Return `fault`, with a hint added if it is a rollback and none of its suspects stopped cleanly: the disks may
-    just be copies of running peers, taken at different times.
+    """Return `fault`, with a hint added if it is a rollback with advice, and all its suspects are down without a clean
+    stop: the disks may just be copies of running peers, taken at different times.
 
     A copy of a running peer cannot be distinguished from a crashed peer, and lacks what later copies have.
     """

@@ -108,8 +108,8 @@ def _lost_entries(group: ReplicaGroup) -> Iterator[Finding]:
 
 
 def _proven_terms(group: ReplicaGroup, log: PeerLog) -> Iterator[tuple[int, str]]:
-    """Yield (term, evidence) for each term in which the group's disks show the peer of `log` as a leader or a
-    candidate. The peer must have stored these terms."""
+    """Yield (term, evidence) for each term in which the group's disks show the peer of `log` as a leader or, if this is
+    known to be its first disk, as a candidate. The peer must have stored these terms."""
     peer = log.shape.peer
     journal = log.facts.journal
     # A disk that replaces a lost one need not reach a term in which the old one was only a candidate.

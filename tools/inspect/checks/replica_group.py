@@ -70,7 +70,7 @@ class ReplicaGroup:
     @cached_property
     def voter_sets(self) -> list[frozenset[int]]:
         """The last committed set of voters, followed by the set at the end of the newest log. The two differ during a
-        membership change. Empty if no disk records the voters."""
+        membership change. A set that no disk records is left out."""
         agreed = max((log for log in self.logs if log.facts.members), key=lambda log: log.shape.commit, default=None)
         newest = max((log for log in self.logs if log.shape.voters), key=lambda log: log.shape.last, default=None)
         voter_sets = []
@@ -82,7 +82,8 @@ class ReplicaGroup:
 
     @property
     def voters(self) -> frozenset[int]:
-        """The voters of the last membership that is known to be committed. Empty if no disk records them."""
+        """The voters of the last membership that is known to be committed, or else those at the end of the newest log.
+        Empty if no disk records any."""
         return self.voter_sets[0] if self.voter_sets else frozenset()
 
     @property
@@ -93,7 +94,7 @@ class ReplicaGroup:
 
     @property
     def intact_voters(self) -> list[str]:
-        """The labels of the voters without damage."""
+        """The labels of the disks without damage, except those of peers that are known not to be voters."""
         return [
             disk.label
             for disk in self.disks

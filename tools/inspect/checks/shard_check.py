@@ -20,7 +20,8 @@ from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFac
 
 class CommittedConfig(NamedTuple):
     """The controllers' records (`records`) as of their last entry that is certainly committed. `changes` has the shard
-    moves up to there, as (change, shard, old gid, new gid)."""
+    moves that the same disk lists, as (change, shard, old gid, new gid). They may include those of later, uncommitted
+    entries."""
 
     records: ControllerRecords
     changes: tuple[tuple[int, int, int, int], ...]
