@@ -199,7 +199,8 @@ def serve(
 
     * `file`: the settings file, or the options that were given instead, by key. A peer with options waits if its
       directory is empty.
-    * `new`: first create its data directory, which must not exist. Do this only once in the life of a peer.
+    * `new`: first create its data directory, which must have no data yet. Do this only once in the life of a peer. It
+      is ignored without a settings file.
     * `failpoints`: set these, separated by commas, and allow calls to set others. "" sets none yet. If this is None,
       the variable SHARDKV_FAILPOINTS is used.
     * `host`: a `PeerRunAndCreateFactory` that runs another kind of peer, for tests.

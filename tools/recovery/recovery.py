@@ -77,9 +77,9 @@ class Plan:
     """Where each shard of the lost groups will come from.
 
     `held` maps a shard to the running group that has its newest copy. `arrived` lists the moves of the running change
-    that a source shows as finished. `back` maps the shard of each other move to a lost group, which may already have
-    served it, to the old owner that gets it back. `posted` is this recovery's configuration, if it is already running.
-    `changes` has the change counter of each chosen copy.
+    that a source shows as finished. `back` maps a shard to its old owner if it was moving to a lost group, has not
+    arrived, and is still frozen there. The lost group may already have served it. `posted` is this recovery's
+    configuration, if it is already running. `changes` has the change counter of each chosen copy.
     """
 
     sources: dict[int, RecoverySource] = field(default_factory=dict)
@@ -137,9 +137,9 @@ class _GroupReachedViaControllers:
 
 
 class Recovery:
-    """The recovery of the groups `lost` from `sources`. A shard that no source has starts without keys if `empty` is
-    set, and otherwise stops the recovery. `targets` are the groups that the operator chose to receive the shards. A
-    lost group has `silence_s` to answer before it is given up."""
+    """The recovery of the groups `lost` from `sources`. A shard that neither a source nor a running group has starts
+    without keys if `empty` is set, and otherwise stops the recovery. `targets` are the groups that the operator chose
+    to receive the shards. A lost group has `silence_s` to answer before it is given up."""
 
     def __init__(
         self,
@@ -392,7 +392,8 @@ class Recovery:
 
     async def _retire_lost_groups(self, agreed: Plan, last_check: Callable[[], Awaitable[None]]) -> None:
         """Retire the lost groups, which is the first irreversible step. Plan and check again first, because the
-        confirmation prompt and reading the keys may have taken hours."""
+        confirmation prompt and reading the keys may have taken hours. Do nothing if the recovery is posted or done by
+        then."""
         level = await api.cluster_level(self._client)
         if (plan := await self.plan()) is None or plan.posted:
             return

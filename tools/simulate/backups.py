@@ -235,7 +235,8 @@ def check_point_in_time(taken: CompletedBackup, ops: Sequence[Op], shards: int) 
     """Check that each shard in the backup `taken` is a snapshot of one moment, given the clients' operations `ops`.
 
     That moment must be after the backup began, after the start of each put that the backup contains, and before the end
-    of each put that it lacks. Raises `BackupBroken` if there is no such moment.
+    of each put that it lacks. Only acknowledged puts of keys that are in the backup count. Raises `BackupBroken` if
+    there is no such moment.
     """
     puts = [op for op in ops if (op.op, op.result) == ("put", "ok") and op.now and op.key in taken.rows]
     after: dict[int, Op] = {}

@@ -39,7 +39,8 @@ from shardkv.wire.protocol import (
 )
 
 FUZZ_PAUSE_S = 0.05
-"""The mean pause between two calls of a fuzz client, in seconds."""
+"""The mean pause between two calls of a fuzz client, in seconds, before `SimParameters.extra_client_pause_factor` is
+applied."""
 
 WriteCall = Callable[[], Awaitable[int]]
 

@@ -19,7 +19,8 @@ from shardkv.tools.simulate.parameters import SimParameters
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, SimController
 
 CANCELLED_CHANGE_SHARE, CANCEL_WITHIN_S = 0.4, 6.0
-"""The share of changes that are cancelled at a random moment, unless they have ended, and the latest such moment."""
+"""The share of a `RemoteController`'s changes that are cancelled at a random moment, unless they have ended, and the
+latest such moment."""
 
 
 class ChangeReply(NamedTuple):
@@ -165,7 +166,8 @@ class RandomReconfigurer:
         return ClientSideController(self.cluster, self.controller.controller)
 
     def crash(self) -> None:
-        """Crash the host of the controller, in the middle of whatever it does."""
+        """Crash the host of the controller, in the middle of whatever it does. Do nothing if the controllers are the
+        peers of group 0."""
         if self.controller is not None:
             self.controller.host.alive = False
             self._scope.cancel()

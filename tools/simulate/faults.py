@@ -45,7 +45,8 @@ from shardkv.tools.testkit.sim_cluster.tcp import TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 FAULT_SEED_SHARE = 0.35
-"""The probability that a given kind of fault is enabled in a seed. Some bugs show only when other faults are absent."""
+"""The probability that a given kind of fault is enabled in a seed that allows it. Some bugs show only when other faults
+are absent."""
 
 FAULTS: dict[str, SimFault] = {}
 """All faults, by name."""

@@ -255,7 +255,7 @@ def served_shards(machine: VersionedMachine, txn: ReadTxn) -> set[int]:
 
 def state_inconsistencies(machine: VersionedMachine, view: ReadTxn) -> Iterator[str]:
     """Yield a message for each way in which a peer's rows, expiry index or sessions disagree with its shard records and
-    counters."""
+    counters. Only served and frozen shards are checked."""
     for shard in range(machine.shard_count(view)):
         yield from _shard_inconsistencies(machine, view, shard)
 

@@ -28,8 +28,8 @@ GroupAndPeer = tuple[SimGroup, int]
 """A peer as (group, peer number), whether it is running or not."""
 
 MEAN_TOTAL_FAULT_WEIGHT = 23.0
-"""The average sum of the weights of a seed's faults. With this sum, a fault happens every `SimParameters.fault_every_s`
-seconds."""
+"""Roughly the average sum of the weights of a seed's faults. With this sum, a fault happens every
+`SimParameters.fault_every_s` seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class Nemesis:
         self.marks: dict[str, int] = {}
         """How often each fault happened, and other events that are worth counting."""
         self.lost: set[str] = set()
-        """Peers that are lost for good. Each group has a majority without them and without the damaged ones."""
+        """Peers that are lost for good. Without them and the damaged ones, each group not in `gone` has a majority."""
         self.damaged: set[str] = set()
         """Peers with damaged disks. They should repair themselves, and it is not yet known that they have."""
         self.away: set[str] = set()

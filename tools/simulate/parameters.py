@@ -100,7 +100,7 @@ class SimParameters:
     turns_at_once: bool
     """Whether a peer processes each message as soon as it arrives, like real peers."""
     returning: bool
-    """Whether a peer comes back after the last fault, while clients write."""
+    """Whether a peer that is down after the last fault, if there is one, comes back while clients write."""
     small_disk: bool
     """Whether the disk of the returning peer is too small for two copies of the state."""
     full_leaders: bool

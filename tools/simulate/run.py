@@ -1,7 +1,7 @@
 """Run one seed, and give the verdict.
 
 In the first phase everything may fail, and nothing that was acknowledged may be lost. In the second phase the faults
-are over. In each group a random majority is repaired, and the rest stays down forever. Then everything must work
+are over. In each group a random majority is repaired, and most or all of the rest stays down. Then everything must work
 again within a certain time.
 """
 
@@ -72,8 +72,8 @@ class NoConvergence(Exception):
 
 @dataclass
 class SeedOutcome:
-    """The result of a seed. `check` is the name of the check that failed. `virtual_s` and `cpu_s` say how long the
-    run took."""
+    """The result of a seed. `check` is the name of the exception class that ended a failed run. `virtual_s` and `cpu_s`
+    say how long the run took."""
 
     seed: int
     verdict: str = PASSED
@@ -91,7 +91,8 @@ class SeedOutcome:
 def run_seed(
     seed: int, *, invariants: bool = True, story: Callable[[SeedRun], None] | None = None, until: str | None = None
 ) -> SeedOutcome:
-    """Run a seed. With `invariants=False` only the history of the clients is checked. `story` is called with the run
+    """Run a seed. With `invariants=False`, Raft's invariants, the ledger's rules and the configurations are not
+    checked; the clients' history, the time limits and the phases' own checks still are. `story` is called with the run
     before it begins. With `until`, the run ends after that phase (see `phases_until`). Up to there it is the same as
     the whole run, and its logs and history are still checked."""
     phases = (PHASES, FINAL_PHASES) if until is None else (phases_until(until), ())
@@ -337,8 +338,8 @@ class SeedRun:
                         self.ledger.check_state_hash(group._gid, rsm.applied, rsm.state_hash())
 
     async def _run_liveness_phase(self) -> None:
-        """Run the second phase: end the faults, keep only a random majority of each group running, and check that the
-        cluster works again in time."""
+        """Run the second phase: end the faults, keep only a random majority of each group running (one peer more with
+        `full_leaders`), and check that the cluster works again in time."""
         rng = self.world.rng("liveness")
         self.nemesis.faults_ended = True
         self.world.net.heal()
@@ -485,8 +486,9 @@ class SeedRun:
             nursery.cancel_scope.cancel()
 
     async def _cancel_stuck_changes(self) -> None:
-        """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the
-        controllers' leader may still be short of space."""
+        """Look twice, 3 s apart, for a change that includes a group that is down for good, and cancel it, the second
+        time with `ACCEPT_LOSS`. A cancel that fails is tried again: the controllers' leader may still be short of
+        space."""
         controller = self.cluster._controller().controller
         steps = [CancelMode.YES, CancelMode.ACCEPT_LOSS]
         while steps:
@@ -617,7 +619,8 @@ class SeedRun:
 
 
 class ConfigurationsBroken(AssertionError):
-    """A configuration does not follow from the one before."""
+    """The history of configurations is wrong or contradicts what a caller was told, or a peer's state is
+    inconsistent."""
 
 
 def is_valid_next_config(before: ShardConfig, after: ShardConfig) -> bool:

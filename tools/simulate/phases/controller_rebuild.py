@@ -161,7 +161,8 @@ class RebuildPhase:
 
     async def _check_join_refused(self, config: ShardConfig) -> None:
         """Check that the new, empty controllers refuse a first configuration once each group has contacted them. An
-        operator who forgets the rebuild must not get a cluster of empty shards."""
+        operator who forgets the rebuild must not get a cluster of empty shards. The check is skipped on slow disks, and
+        if the chosen group has all shards."""
         for gid in self._alive:
             group = self._old.group(gid)
             await group.wait_leader(float("inf"))

@@ -197,7 +197,7 @@ class MembershipPhase:
         return found
 
     def _end_faults(self) -> None:
-        """End all faults, and start all peers that have their disks."""
+        """End the network's faults, and start or resume each peer of this group that is neither lost nor damaged."""
         group, net = self._group, self._world.net
         net.heal()
         net.links.clear()

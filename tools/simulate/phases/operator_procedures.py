@@ -1,6 +1,6 @@
 """The very last phase of some worlds: an operator's procedures overlap, on a new cluster of real peers.
 
-Clients write all the time. In each round, shards move and a group replaces a peer, and an accident happens in the
+Clients write all the time. In most rounds, shards move and a group replaces a peer, and an accident happens in the
 middle: controllers or groups are lost, and are rebuilt and recovered; old machines boot again; or a second group takes
 a gid that is in use. A recovery is given the copy with the longest log, so no acknowledged write may ever be lost.
 

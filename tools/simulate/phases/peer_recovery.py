@@ -138,7 +138,8 @@ DRILLS: dict[str, Drill] = {
     "files of running peers are deleted": _deleted_files,
 }
 DRILL_SEED_SHARE = 0.5
-"""The probability that a simulation includes a given drill, if that drill is possible in it."""
+"""The probability that a simulation includes a given drill, if that drill is possible in it. `_deleted_files` is not
+drawn: it runs in each world over TCP that has no `ProceduresPhase`."""
 
 
 def choose_recovery_drills(params: SimParameters) -> list[str]:

@@ -11,7 +11,7 @@ AuditExtent = Literal["not", "partly", "fully"]
 LiveCheckKind = Literal["promises", "logs", "states"]
 GAP_NO_WRITE_CHECKED = "no write before the restart was checked"
 MAX_FAILURES_SHOWN = 3
-"""How many wrong restarts a failure describes. One bug usually spoils them all."""
+"""How many failed checks, and how many wrong restarts, a failure describes. One bug usually spoils them all."""
 
 
 class RestartResult(NamedTuple):
@@ -87,7 +87,8 @@ class AuditResults:
             self._failed_checks.append(check)
 
     def take_failure(self) -> list[str]:
-        """Describe the failed checks and wrong restarts that no earlier call has described."""
+        """Describe the failed checks and wrong restarts that are new since the last call, at most `MAX_FAILURES_SHOWN`
+        of each."""
         wrong = [place for place, one in enumerate(self.restarts) if one.differences and place not in self._reported]
         self._reported.update(wrong)
         lines = [f"{one.peer} would not recover: {one.difference}" for one in self._failed_checks[:MAX_FAILURES_SHOWN]]

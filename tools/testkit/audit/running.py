@@ -81,8 +81,9 @@ class RunningPeerAuditor:
         """For each subject, the detectors of the databases that its checks read."""
 
     def sending(self, envelopes: Sequence[Envelope]) -> None:
-        """Check that the votes and acknowledgements among the outgoing `envelopes` are already durable. This cannot
-        wait: one commit later, a premature promise would look right."""
+        """Check that the votes and acknowledgements among the outgoing `envelopes` are already durable.
+        Acknowledgements that the core itself considers durable are only sampled. This cannot wait: one commit later, a
+        premature promise would look right."""
         for _, to, message in envelopes:
             match message:
                 case AppendReply(match=int(index)) | HeartbeatReply(match=index) if index:
@@ -126,7 +127,8 @@ class RunningPeerAuditor:
         self._storing[SWITCH_SLOT_STEP] = _PendingWrite(snapshot_facts(at, membership, state_hash, time_ms))
 
     def committed(self, step: DurableStepFailpoints) -> None:
-        """Read back what a start would find after this commit."""
+        """Read back what a start would find after this commit. The log is read back only after a sample of the
+        commits."""
         live, moment = self._live, f"at {step.done.name}"
         if self._has_stopped:
             return

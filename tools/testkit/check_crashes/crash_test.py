@@ -84,7 +84,7 @@ class RecordedRun:
     limit_remarks: list[str] = field(default_factory=list)
     """Remarks for the summary about buffered writes that were not tried as interrupt points."""
     ending: str = ""
-    """How the run has ended after an injected fault. Empty if the function returned normally."""
+    """How the run has ended after an injected fault. Empty if the function returned normally, or hung."""
     hang: ForkFailure | None = None
 
     @property
@@ -329,7 +329,8 @@ class CrashTest:
 
     def check_state(self, state: StateAfterFault) -> ForkFailure | None:
         """Write the files of `state` into the folder, and run the user's recovery and check on them in a new forked
-        process. Return the failure, or None if the check passes."""
+        process. Return the failure, or None if the check passes. A failure that ends the whole test is raised instead.
+        """
         __tracebackhide__ = True
         write_tree(self.forks.folder, state.tree, *self.real_trees)
         self._checks += 1
@@ -352,8 +353,9 @@ class CrashTest:
         return None
 
     def remarks(self, *, has_failed: bool) -> list[str]:
-        """Return the remarks about the user's check for the summary, such as that it opened no written file. Raises
-        `NotSimulated` if the check may pass whatever is on the disk."""
+        """Return the remarks about the user's check for the summary, such as that it opened no written file. If the
+        check may pass whatever is on the disk, raise `NotSimulated`, or only record a warning unless `strict` is set.
+        """
         __tracebackhide__ = True
         is_unread = not has_failed and bool(self._written) and not self._written & self._opened
         if not self._has_looked and not has_failed:
