@@ -66,7 +66,8 @@ class InspectScope:
     * `lost` are peer directories that are empty, or that `cluster.toml` names but that do not exist.
     * `aside` are the old disks of replaced and removed peers.
     * `beside` are subfolders of a cluster's directory that hold more peers, and are not read.
-    * `expected` maps each missing directory that a settings file names to (peer name, incarnation).
+    * `expected` maps missing directories to (peer name, incarnation). It has those that a settings file outside a local
+      cluster names, if the peer appears to run on this machine.
     """
 
     places: tuple[Path, ...]

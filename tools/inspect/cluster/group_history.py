@@ -29,8 +29,8 @@ T = TypeVar("T")
 ENTRIES_SHOWN_BEFORE_FORK, ENTRIES_SHOWN_AFTER_FORK = 2, 20
 """How many entries are shown before a fork, and how many from the fork onward."""
 TAIL_ENTRIES_TO_COMPARE = 64
-"""How many of their last entries two logs are compared in. This many nearly always include a command, whose timestamp
-makes it unique to one history."""
+"""How many entries are compared at the end of the range that two logs share. This many nearly always include a command,
+whose timestamp makes it unique to one history."""
 PLACEHOLDER_TERM_FOR_UNDO_LOG = 0
 """The placeholder term of an `EntryRange` that exists only in the recent past. Those entries were applied, so they are
 committed."""

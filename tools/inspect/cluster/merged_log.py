@@ -48,9 +48,10 @@ UNFILTERED_LOG_OPTIONS: Row = {"first": 0, **dict.fromkeys(("last", "tail", "key
 class ClusterLog:
     """The merged logs of the peers at `places`, or only of those in group `gid`.
 
-    Each read error is passed to `report`, and `worst_exit_code` keeps the highest exit code. While entries are read,
-    `limits` collects warnings about entries that the disks no longer have, and `totals` counts each group's entries.
-    `peers` can supply answers that are already cached. Raises `Failure` if the peers belong to several clusters.
+    An error in reading a peer's summary goes to standard error, and one in reading its log to `report`.
+    `worst_exit_code` keeps the highest exit code. While entries are read, `limits` collects warnings about entries that
+    the disks no longer have, and `totals` counts each group's entries. `peers` can supply answers that are already
+    cached. Raises `Failure` if the peers belong to several clusters, or if all can be read and none is in group `gid`.
     """
 
     def __init__(

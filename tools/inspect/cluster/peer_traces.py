@@ -59,7 +59,7 @@ class PeerTrace:
 
     @property
     def name(self) -> str:
-        """`server-<gid>-<peer>`."""
+        """`server-<gid>-<peer>`, unless `old_disk_traces` has renamed it."""
         return self.head.name
 
     @property

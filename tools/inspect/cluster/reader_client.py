@@ -201,8 +201,8 @@ def peer_info(place: Path) -> Row:
 def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
     """Yield the entries of a log as text, block by block. Raises `Unreadable`, possibly after some blocks.
 
-    A block is {text, counts (by kind), through (an index), first, last (of the whole log)}. `form` is table, jsonl or
-    diag, or count for no text. `wanted` are fields of `dump_log.EntryFilter`.
+    A block is {text, counts (by kind), through (an index), first, last (of the whole log)}. `form` is as for
+    `dump_log.dump_log`. `wanted` are its other options, such as the fields of `dump_log.EntryFilter`.
 
     Several processes read a long log, each its share of the blocks. The first process decides how many are worth
     starting. The others are started when their first block is due, so the first lines appear as soon as with one

@@ -203,7 +203,7 @@ def _unpack_stamp(value: Any) -> Stamp:
 
 WRITE_BATCH_ROWS = 4096
 WRITE_BATCH_BYTES = 8 << 20
-"""How much is written in one transaction."""
+"""A transaction is committed when it has reached this size, or `WRITE_BATCH_ROWS` records."""
 
 UNFINISHED_DIR_SUFFIX = ".shardkv-unfinished" + TEMPORARY_SUFFIX
 """The suffix of a directory that is still being filled. Such a directory is deleted without asking, so no user should
@@ -218,7 +218,7 @@ def create_directory_atomically(
     path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None, like: Path | None = None
 ) -> Iterator[Path]:
     """Yield a temporary directory to fill. If the block succeeds, verify it (with `check`), sync it, and rename it to
-    `path`. After an error nothing is left.
+    `path`. After an error the temporary directory is removed.
 
     Raises `CannotOpen` if `path` exists, or if verification finds damage. `admit` is called with the verified directory
     before the rename, and may raise to reject it. For `like`, see `chown_new_paths_like_parent`.
@@ -457,9 +457,9 @@ EMBEDDED_STORE_WARNING = (
 
 def restore_peer(file: Path, directory: Path) -> Row:
     """Create `directory` from the export `file`, as a peer of a new cluster that lives in the parent of `directory`.
-    Returns {directory, records, cluster}. Raises `NothingToRead`, `StoreError`; then there is no directory. A peer of
-    the first release stays as it was, until `shardkv upgrade` makes a cluster of its folder. A folder of `shardkv.open`
-    stays a folder."""
+    Returns {directory, records, cluster, warning}. Raises `NothingToRead`, `StoreError`; then there is no directory. A
+    peer of the first release stays as it was, until `shardkv upgrade` makes a cluster of its folder. A folder of
+    `shardkv.open` stays a folder."""
     with _open_export(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
     # A folder of `shardkv.open` has a cluster id of zeros.

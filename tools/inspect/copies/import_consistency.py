@@ -72,7 +72,7 @@ def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> Consist
 def _newest_and_oldest_electable(directories: Sequence[Path]) -> tuple[_ImportedPeer | None, _ImportedPeer | None]:
     """Return the peer with the newest log, and the one with the oldest that can be elected.
 
-    Each is None if there is no such peer.
+    Each is None if there is no such peer, or if its shards or configurations are not known.
     """
     peers = [_ImportedPeer(directory, DiskFacts.from_row(read_facts(directory))) for directory in directories]
     # A single configuration server has no log, and so no shape. It is its own quorum.

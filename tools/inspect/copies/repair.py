@@ -387,7 +387,8 @@ def _position_needed_before_voting(survey: DamageSurvey, *, is_broken: bool) -> 
 
 
 def _truncation_plan(survey: DamageSurvey, applied: tuple[LogId, Membership], recovering: HardState) -> RepairPlan:
-    """Return the plan that keeps the state, and the log up to its first damaged entry."""
+    """Return the plan that keeps the state, and the log up to its first damaged entry. If that part of the log does not
+    reach the state, the plan keeps no entry."""
     base = survey.base
     # A state that is right at the base needs no entry to reach it.
     if base is not None and (survey.at_applied or base[0] == applied[0]):
