@@ -66,7 +66,7 @@ def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
     """Return the events in an entry.
 
     An operation that cannot be decoded had no effect, and gives no event. A shard group's entry with only clients'
-    commands is not decoded at all.
+    commands is usually not decoded at all.
     """
     found: list[EntryEvent] = []
     if entry.kind is EntryKind.COMMAND and not controller and not _may_have_events(entry.data):

@@ -156,8 +156,9 @@ def describe_entry(entry: Entry, style: DisplayStyle, formatter: EntryFormatter)
 def describe_operation(one: DecodedOperation, style: DisplayStyle, formatter: EntryFormatter) -> Row:
     """Return an operation as an object.
 
-    It has the client and sequence number of its session, its command with its fields, and its `text`. From level 3 on
-    it also has its `token`: an id in hex, or a word of `shardkv.raftlog.authors`.
+    It has the client and sequence number of its session, if any, its command with its fields, and its `text`. From
+    level 3 on it also has its `token`: an id in hex, or a word of `shardkv.raftlog.authors`. A brief style leaves out
+    the fields and the token.
     """
     operation, command, why = one
     row: Row = {}

@@ -1,7 +1,7 @@
-"""Formats log entries as readable text. The log, the history and the HTML pages all use `EntryFormatter.lines`.
+"""Formats log entries as readable text. The log, the history and the HTML pages all use `EntryFormatter`.
 
-The first word of a line is a kind that `inspect log --kind` takes. A command or a step without its own wording here is
-shown with its name and its fields.
+The first word of most lines is a kind that `inspect log --kind` takes. A command or a step without its own wording here
+is shown with its name and its fields.
 """
 
 from __future__ import annotations

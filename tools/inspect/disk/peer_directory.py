@@ -68,7 +68,7 @@ class LogMissing(NothingToRead):
 
 
 def lmdb_paths_by_kind(directory: Path) -> dict[str, Path]:
-    """Return the environments of a peer's directory, by kind: "log" and "state".
+    """Return the environments of a peer's directory, by kind: "state" and, except for a kvsrv, "log".
 
     Raises `NothingToRead`, and `FormatMismatch` for a directory of the first release.
     """
@@ -191,7 +191,7 @@ class MixedPeerDatabases(StoreError):
 
 @dataclass(frozen=True)
 class PeerView:
-    """Read transactions on a peer's log/ and state/, begun at the same moment.
+    """Read transactions on a peer's log/ and state/, begun at the same moment if possible.
 
     `log` is None for a kvsrv, or if log/ cannot be used. `state` shows the active slot of state/, under the table names
     that `machine` uses. `meta` shows all of state/.
@@ -247,7 +247,7 @@ class OpenPeer:
 
     @property
     def stamp(self) -> Stamp:
-        """The stamp of log/. A kvsrv has only that of state/."""
+        """The stamp of log/, or that of state/ if there is no usable log/."""
         return self.stamps["log"] if "log" in self.stamps else self.stamps["state"]
 
     @property

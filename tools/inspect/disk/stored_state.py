@@ -197,7 +197,7 @@ class Replayer:
 
     def catch_up(self, log: ReadTxn | None, last: int | None = None) -> Iterator[Entry]:
         """Apply the entries of `log` after `at`, up to index `last`, and yield each after applying it. Do nothing if
-        the log does not continue the state."""
+        `log_continues_state` is false, and pass on its `CorruptLog`."""
         if log is not None and (last is None or last > self.at.index) and log_continues_state(log, self.at):
             for entry in read_entries(log, self.at.index + 1, last):
                 self.apply_entry(entry)
@@ -222,7 +222,7 @@ def open_overlay_replayer(view: PeerView, *, to_the_end: bool = False) -> Iterat
 def log_continues_state(log: ReadTxn, applied: LogId) -> bool:
     """Return whether the log continues the state at `applied`.
 
-    It does not while a snapshot is being installed: the old entries are removed at the end of that. Raises `CorruptLog`
+    It may not while a snapshot is being installed: the old entries are removed at the end of that. Raises `CorruptLog`
     if the log contradicts the state.
     """
     base, _ = read_base(log)
@@ -340,7 +340,7 @@ def key_text(key: bytes, in_hex: bool) -> str:
 
 def key_row_for_typed_key(state_view: StateView, key: bytes, in_hex: bool) -> Row:
     """Return the `key_row` of `key`. If that key is missing, but a binary key exists that is displayed as this text
-    (such as "0xff"), return the row of the binary key."""
+    (such as "0xff"), return the row of the binary key, unless `in_hex` is true."""
     row = key_row(state_view, key, in_hex)
     other = row if row["found"] or in_hex else key_row(state_view, parse_displayed_key(key), in_hex)
     return other if other["found"] else row

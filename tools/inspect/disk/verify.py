@@ -3,7 +3,7 @@
 If nothing is found, all of the following holds. All pages and records of the files are intact. log/ and state/ belong
 to one peer. The log has no gaps, its terms never decrease, and its end is not lost. base <= applied <= last and commit
 <= last, with terms that fit. The stored hash is that of the stored state, and the counts of each shard are those of its
-rows and sessions.
+rows and sessions. The hash and the counts are not checked for a user's state machine.
 
 `verdict` then compares the peers, with the digests of their entries and the facts (`read_facts`) that come from here.
 """
@@ -73,10 +73,10 @@ a concurrent write goes away."""
 class VerifyReport:
     """The result of verifying one peer's directory.
 
-    `opened` is false if there is nothing to read, or only data in another version's format. `log_missing` says that the
-    reason is a missing log/. `owner` is (cluster, group, peer, incarnation), or None if the directory could not be read
-    that far. `digests` are those of the entries from index `first` on. If `first` is None, they continue the digests
-    that were sent before.
+    `opened` is false if there is nothing to read, or only data in another version's format, or if the reader lacks
+    resources. `log_missing` says that the reason is a missing log/. `owner` is (cluster, group, peer, incarnation), or
+    None if the directory could not be read that far. `digests` are those of the entries from index `first` on. If
+    `first` is None, they continue the digests that were sent before.
     """
 
     findings: list[str] = field(default_factory=list)
@@ -98,9 +98,9 @@ class VerifyReport:
 
 
 ComparisonDataWanted = bool | Literal["all", "alone"]
-"""What a verification returns besides the findings. False: nothing. "alone": the facts. "all": the facts, and the
-digests of all entries, in parts. True, which a command older than 0.5.0 may send: the digests of the committed entries,
-at the end."""
+"""What a verification returns besides the findings. A damaged disk gives no facts. False: nothing. "alone": the facts.
+"all": the facts, and the digests of all entries, in parts. True, which a command older than 0.5.0 may send: the digests
+of the committed entries, at the end."""
 
 
 class _Progress:

@@ -52,8 +52,8 @@ class Configuration:
     and `cancelled_ms` says when. `stayed` lists the shards that a cancelled change did not move, as far as that is
     known.
 
-    `repair` is "rebuild" or "recovery" if the configuration comes from such a repair, and `note` then says what was
-    done.
+    `repair` is "rebuild", "recovery" or "restore" if the configuration comes from such a repair, and `note` then says
+    what was done.
     """
 
     num: int

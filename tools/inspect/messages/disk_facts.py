@@ -66,7 +66,7 @@ class ControllerRecords(NamedTuple):
 
     `current` is the number of the configuration in force, and `posted` that of the last change that was begun. `open`
     are the shards that are not where that change wants them. `groups` has the number of peers of each group in the
-    current configuration. `repairs` are the (kind, number, text) of the rebuilds and recoveries in force
+    current configuration. `repairs` are the (kind, number, text) of the rebuilds, recoveries and restores in force
     (`shardkv.ctrler.repairs`).
     """
 
@@ -95,10 +95,10 @@ class DiskFacts:
     """A summary of one disk, with what is needed to compare it with the other disks of its group and cluster. A kvsrv
     has no `shape`.
 
-    `applied` is None if state/ cannot be used. `shards` and `stages` are None in that case, and also if the log does
-    not continue the state. `members` are the (peer, incarnation) of the voters at the commit index. `learners` and
-    `next_id` are from the same membership. `leaders` are the (term, peer) pairs that entries record. `moves` and
-    `changes` are explained in `read_facts`.
+    `applied`, `shards` and `stages` are None if state/ was not read or cannot be used. `applied` is also None for a
+    kvsrv, and the other two if the log does not continue the state. `members` are the (peer, incarnation) of the voters
+    at the commit index. `learners` and `next_id` are from the same membership. `leaders` are the (term, peer) pairs
+    that entries record. `moves` and `changes` are explained in `read_facts`.
     """
 
     running: bool
@@ -130,7 +130,8 @@ class DiskFacts:
     failed: tuple[str, ...] = ()
     """The databases whose last commit has failed."""
     revokes: bool = False
-    """Whether an entry of its log or recent past deletes a shard that was served, after `--accept-loss`."""
+    """Whether its log or recent past has a revoke, which deletes a shard even if it is served, after `--accept-loss`.
+    Only `verify` reports it."""
     past_damage: str = ""
     """What is wrong with its recent past. Empty in the answer of an older peer."""
     kept: tuple[int, int] | None = None

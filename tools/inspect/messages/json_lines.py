@@ -143,8 +143,8 @@ class RepairsRecorded(EntryEvent):
 class ConfigRecord(EntryEvent):
     """A configuration record of the controllers. `record` says which one: "next", "current" or "past".
 
-    `client`, `seq` and `version` are those of the put that wrote it. `why` and `end_ms` are known only for a past
-    configuration in a stored state.
+    `client`, `seq` and `version` are those of the put that wrote it. `end_ms` is known only for a past configuration,
+    and `why` only for one in a stored state.
     """
 
     num: int
@@ -174,5 +174,5 @@ _EVENT_NAMES_BY_TYPE = {kind: name for name, kind in _EVENT_TYPES_BY_NAME.items(
 
 
 def parse_entry_event(row: Row) -> EntryEvent | None:
-    """Build an event from its object. Return None for a type of a later release."""
+    """Build an event from its object. Return None for any other type of object, including one of a later release."""
     return from_json(_EVENT_TYPES_BY_NAME[row["type"]], row) if row["type"] in _EVENT_TYPES_BY_NAME else None
