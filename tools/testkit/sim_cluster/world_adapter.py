@@ -96,7 +96,8 @@ class WorldAdapter(SimWorld):
 
     @contextmanager
     def cut(self, links: Iterable[tuple[str, str]]) -> Iterator[None]:
-        """See `SimWorld.cut`. The world's report has one line for all links."""
+        """Like `SimWorld.cut`, but links that were already cut stay cut afterwards. The world's report has one line for
+        all links."""
         new = self._tcp_world.net.cut(links)
         try:
             yield

@@ -153,7 +153,7 @@ class Host:
 
     async def run(self, program: Callable[..., Awaitable[T] | T], *args: Any) -> T:
         """Run a function once, to its end, whether it is async or not; return what it returns and raise what it raises.
-        Raises `HostCrashed` if the host goes down before that."""
+        Raises `HostCrashed` if the host is down, or goes down before that."""
         __tracebackhide__ = True
         self._callers += 1
         try:

@@ -93,7 +93,9 @@ class Network(Links):
     def reset(self, name: str, other: str | None = None) -> int:
         """Reset the open TCP connections to and from a host, or only those with `other`. Returns how many there were.
 
-        Both sides get `ConnectionResetError`, and the data on its way is lost."""
+        Both sides get an error, usually `ConnectionResetError`, and the data on its way is lost. A host's connections
+        to itself are spared.
+        """
         return self._break_all("reset", name, other)
 
     def silence(self, name: str, other: str | None = None, *, full_buffers: bool = False) -> int:

@@ -240,8 +240,8 @@ class World:
         addresses: tuple[str, ...] = (),
         backend: Literal["trio", "asyncio"] = "trio",
     ) -> Host:
-        """Create and return a new host, which is up at once. Others reach it by its name. `program(*args)` runs on it,
-        now and after each restart. Without `addresses` it gets an IPv4 address.
+        """Create and return a new host, which is up at once unless the world's `plan` leaves it off. Others reach it by
+        its name. `program(*args)` runs on it, now and after each restart. Without `addresses` it gets an IPv4 address.
 
         With `backend="asyncio"` all its programs run on an asyncio event loop, also those of `Host.add` and `Host.run`.
         """
@@ -368,7 +368,8 @@ class World:
         """Mark a call for `sim_sweep(kinds=["cancel"])`, on Trio or asyncio: `with world.cancellable() as call:`.
 
         The sweep cancels the block at each step of its host, one step in each run, as if a deadline had passed there.
-        The test goes on after the block, and `call.cancelled` is true. Without such a sweep, the block just runs.
+        The test goes on after the block, and `call.cancelled` is true unless the cancellation came after the block's
+        last `await`. Without such a sweep, the block just runs.
         """
         return Cancellable(self._marked)
 

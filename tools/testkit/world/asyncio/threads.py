@@ -131,6 +131,6 @@ class SimThreadPool:
 
 
 def resolve_future(future: asyncio.Future[Any], result: Outcome[Any]) -> None:
-    """Give a future its value or its exception, unless it is cancelled."""
+    """Give a future its value or its exception, unless it is already done or cancelled."""
     if not future.done():
         future.set_exception(result.error) if isinstance(result, Error) else future.set_result(result.unwrap())

@@ -71,8 +71,8 @@ class Ports:
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[TcpEndpoint, None] = {}
         self.has_connected = self.has_listened = False
-        """Whether the host has ever listened on a port. With `has_connected` (it has addressed another host), this
-        tells servers from clients."""
+        """Whether the host has ever listened on a TCP port, or bound a fixed UDP port. With `has_connected` (it has
+        addressed another host), this tells servers from clients."""
         self._bindings: dict[tuple[str, int], list[PortBinding]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_EPHEMERAL_PORT

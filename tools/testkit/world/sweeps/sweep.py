@@ -1,8 +1,8 @@
 """The scheduler of a sweep: a test runs once to find its points, and then again for each point and each disk state or
 kind of fault.
 
-The points are tried round-robin, each with its next state. So if the runs are used up, all points have had their first
-states. The test's own power cuts go first in each round, because a failure there needs no other fault.
+The points are tried round-robin, each with its next state. So a limited number of runs is spread evenly over the
+points. The test's own power cuts go first in each round, because a failure there needs no other fault.
 
 The fine points (see `sweep_run`) get the runs that are left after that. Then come the kills and pauses at file calls,
 and last the power cuts that follow a kill or a pause. There is one of those for each kill and pause, so each gets only
@@ -212,8 +212,8 @@ class _Stage:
 class Sweep:
     """The plan and the results of all runs of one swept test.
 
-    `most` limits the number of points in each `_Stage`; None means no limit. `runs` limits the total number of runs
-    with a fault; with None, `_run_budget` chooses that limit.
+    `most` limits the number of points in each `_Stage`; None means no limit. `runs` limits the number of runs with a
+    fault, not counting those that must be repeated with all retries; with None, `_run_budget` chooses that limit.
     """
 
     hosts: Sequence[str] = ()
