@@ -42,8 +42,8 @@ _NO_OUTCOME, _OUTCOME_FROM_SESSION, _OUTCOME_FROM_REPLAY = range(3)
 def key_history(path: Path, query: KeyQuery, progress: ProgressCallback = no_progress) -> KeyHistory:
     """Read a key's history from the directory of a cluster or a peer, or from an address. Raises `Failure`.
 
-    If the key has no history, but a binary key that is displayed as the same text has one, return that history. If both
-    have one, a warning in `limits` says so.
+    Without `query.in_hex`, if the key has no history, but a binary key that is displayed as the same text has one,
+    return that history. If both have one, a warning in `limits` says so.
     """
     scope = discover_peers([path])
     disks = AvailableDisks(scope) if scope.folders else None
@@ -71,8 +71,8 @@ def _shows_any_trace_of_key(found: KeyHistory) -> bool:
 
 
 def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
-    """Yield the `operations` on the key, and the successful steps that hand its shard over, except those from before
-    the key existed."""
+    """Yield the `operations` on the key, and the steps that hand its shard over, except steps that are known to have
+    been refused or to precede the key's existence."""
     begun = False
     for row in operations:
         outcome = row["outcome"] or {}
@@ -192,8 +192,8 @@ def _is_delete_or_batch(operation: Row) -> bool:
 
 
 def _reorder_live_shard_copy_steps(operations: list[Row]) -> None:
-    """Move each live-copy step in `operations` ahead of the writes that have a later time, in place. Such a copy runs
-    while the old group still accepts writes."""
+    """Move each live-copy step in `operations` ahead of the writes that have a later time, in place, but not ahead of
+    the write that it carries. Such a copy runs while the old group still accepts writes."""
     copies = [(position, row) for position, row in enumerate(operations) if row["command"] == "livechunk"]
     for position, copy in copies:
         carried = _version_after(copy)

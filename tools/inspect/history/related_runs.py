@@ -22,7 +22,7 @@ from shardkv.wire.limits import is_shared_client
 MAX_PAUSE_IN_ACCIDENT_MS = 600_000
 """The longest pause within one accident: enough for a stalled download, or for somebody to run a command again."""
 LATEST_RUNS_GIVEN_UNDO_COMMAND = 2
-"""Besides its mass writes, this many of the latest runs that wrote a key get an undo command in its history."""
+"""Besides its mass writes, at most this many of the latest runs that wrote a key get an undo command in its history."""
 MAX_SMALL_RUNS_SHOWN = 20
 """Of the related runs that consist of single writes, a key's history shows only this many."""
 MAX_RUN_NAMES_IN_COMMAND = 10
@@ -150,8 +150,8 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
 
 
 def _related_runs(anchors: Sequence[WriteRun], ranges: set[bytes], runs: Sequence[WriteRun]) -> list[WriteRun]:
-    """Return the runs that destroyed values at about the time of the `anchors`: in their `ranges`, or by their
-    clients."""
+    """Return the runs that destroyed values at about the time of the `anchors`, and that wrote the queried key, overlap
+    the `ranges`, or have the same sender as an anchor."""
     senders = set(map(_sender, anchors))
     candidates = [
         run

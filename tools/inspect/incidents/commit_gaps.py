@@ -54,7 +54,8 @@ class CommitGap(NamedTuple):
 
 
 def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
-    """Yield a group's gaps, however short. The last one is open, and is counted up to `end_ms`."""
+    """Yield a group's gaps, however short, except those in which an unknown leader may have committed. The gap after
+    the last leader is open, and is counted up to `end_ms`."""
     # Term 1 has only the entry with which each log is created.
     with_entries = {end.term for log in group.logs for end in log.shape.ends if end.term > 1}
     led = sorted(with_entries | {number for number, term in group.terms.items() if term.leader is not None})

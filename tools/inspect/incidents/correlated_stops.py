@@ -79,7 +79,8 @@ def _crash_of_run(group: GroupJournals, run: PeerRun) -> _Crash:
 
 
 def correlated_crashes(groups: Sequence[GroupJournals]) -> Iterator[Incident]:
-    """Yield an incident for each set of peers that crashed at about the same time, and so may have a common cause."""
+    """Yield an incident for each set of peers that crashed at about the same time, and so may have a common cause.
+    Crashes within one group count only if the whole group may have been down, or the peers were not restarted."""
     members = {label for group in groups for label in group.group.labels}
     crashes = {_crash_of_run(group, run) for group in groups for run in group.runs if run.has_crashed}
     # A last run that ended with an error is a fault of the verdict, and so an incident of its own.

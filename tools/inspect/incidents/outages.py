@@ -46,7 +46,7 @@ def cluster_state(groups: Iterable[GroupJournals]) -> ClusterState:
 def find_outages(
     group: GroupJournals, shutdowns: Sequence[tuple[float, float]], end_ms: int, state: ClusterState
 ) -> Iterator[Incident]:
-    """Yield the long outages outside of the cluster's `shutdowns`.
+    """Yield the long outages outside of the cluster's `shutdowns`, and one that still lasts, however short it is.
 
     `end_ms` is the last time at which the group was needed. For a group that has left, it is 0, and `state` is "down".
     """

@@ -305,7 +305,7 @@ class SegmentDatabase:
         return self._db.execute(query, (segment.number, key, first, last)).fetchone() is not None
 
     def writes_in(self, segment: HistorySegment) -> Iterator[tuple[int, bytes]]:
-        """Yield each write as (step, key), in order."""
+        """Yield each write as (step, key), in order. The keys of the initial state count as written at step 0."""
         return self._db.execute("SELECT step, key FROM cells WHERE stretch = ? ORDER BY step", (segment.number,))
 
     def keys(self, *parts: tuple[HistorySegment, int, int]) -> Iterator[bytes]:

@@ -730,7 +730,7 @@ class _LostWriteCollection(Collection[LostWrite]):
 
     def _make_lost_write(self, key: bytes, results: Sequence[tuple[Branch, str]]) -> LostWrite | None:
         """Return the `LostWrite` for the state of `key` that the branches in `results` share. Return None if the key is
-        missing both there and in the cluster."""
+        missing or expired both there and in the cluster."""
         # Prefer a branch that knows when the key was written, and so by whom.
         branch = max((branch for branch, _ in results), key=lambda branch: branch.lost_key_state(key).time_ms or 0)
         segment = branch.segment

@@ -107,7 +107,8 @@ class EntryFilter:
         return key in self._keys if self.key is not None else key.startswith(self._prefixes)
 
     def matches(self, entry: Entry, style: DisplayStyle) -> bool:
-        """Return whether the entry meets the conditions."""
+        """Return whether the entry meets the conditions, apart from `first`, `last`, `limit` and `tail`, which the
+        caller applies."""
         # This is only a shortcut for a listing without conditions.
         if self._matches_everything:
             return True

@@ -271,7 +271,8 @@ class _KeyTracker:
         return self.key in entry.data or entry.time_ms >= self.due_ms or not _has_only_client_commands(entry)
 
     def replay_entry(self, replay: Replay, entry: Entry) -> Iterator[Row]:
-        """Apply `entry`, and yield a history row for each operation that touches the key, and for the key's expiry."""
+        """Apply `entry`, and yield a history row for each operation that touches the key, and for the key's expiry. A
+        successful command without effect gets a row only if it is a client's."""
         player = replay.state_before(entry.id.index)
         for number, operation in enumerate(player.begin_entry(entry)):
             decoded = decoded_operation(operation)
@@ -321,7 +322,8 @@ class _KeyTracker:
                 yield self._operation_row(step.entry, number, one, outcome and outcome | {"version_after": None})
 
     def _touches(self, command: Command) -> bool:
-        """Return whether a command on the shard names the key, or changes where it is served."""
+        """Return whether a command on the shard belongs in the key's history. A client's command or a chunk must name
+        the key. Any other command counts, except EXPIRE and NOTE."""
         if isinstance(command, Transact):
             return self.key in command.keys
         if isinstance(command, KeyCommand):
@@ -360,8 +362,8 @@ class _KeyTracker:
         return 0 if row is None else row.version
 
     def _stored_row(self, player: Replayer) -> versioned.StoredRow | None:
-        """Return the key's row, unless it has expired. A shard is also `SHARD_STATES_WITH_DATA` while it arrives or is
-        frozen."""
+        """Return the key's row, or None if it is missing or has expired. The rows of a shard that is arriving or frozen
+        count too."""
         record = player.record(self.shard)
         if record.state not in SHARD_STATES_WITH_DATA:
             return None

@@ -12,7 +12,8 @@ from shardkv.wire.protocol import Command, ExpiryStep, GetStep, KeyCommand, Step
 def operation_sizes(one: DecodedOperation, style: DisplayStyle, wants: Callable[[bytes], bool]) -> Row:
     """Return {kind, by, bytes, writes} for the operation `one`: its kind of command, its author and its size.
 
-    `writes` has [key in hex, size of key and value in bytes] for each written key that `wants` accepts.
+    `writes` has [key in hex, size of key and value in bytes] for each write that the operation asks for, in either
+    branch of a transaction, if `wants` accepts the key.
     """
     operation, command, _ = one
     has_keys = isinstance(command, KeyCommand) and not style.controller  # the controllers' records are not user keys

@@ -55,13 +55,13 @@ def info(directory: Path) -> Row:
 
     Fields that do not apply to this kind of peer are null. Positions are [term, index].
 
-    `highest` is the greatest position that was ever stored in log/, and `read_hard_state_copies` is how many of the two
-    copies of the hard state can be read. `state_hash` is stored with the state, and `state_hash_now` is computed from
-    it. `config` is the configuration in the stored state, and `config_committed` the one after applying the log up to
-    the durable commit index. `without_state` says why state/ cannot be used, in which case nothing else is reported
-    about the state; `without_log` does the same for log/. Each database has three sizes: its memory map, the used part
-    of the map, and the freed pages within that part. `first` and `last` are the outermost readable entries. For
-    `recovers`, see `predict_recovery`, and for `past`, see `_undo_log_info`.
+    `highest` is the greatest position that was ever stored in log/, and `hard_copies` is how many of the two copies of
+    the hard state can be read. `state_hash` is stored with the state, and `state_hash_now` is computed from it.
+    `config` is the configuration in the stored state, and `config_committed` the one after applying the log up to the
+    durable commit index. `without_state` says why state/ cannot be used, in which case nothing else is reported about
+    the state; `without_log` does the same for log/. Each database has three sizes: its memory map, the used part of the
+    map, and the freed pages within that part. `first` and `last` are the outermost readable entries. For `recovers`,
+    see `predict_recovery`, and for `past`, see `_undo_log_info`.
     """
     with open_peer_with_log_or_state(directory) as peer:
         wrong = list(damaged_records(peer))

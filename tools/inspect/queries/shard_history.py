@@ -52,7 +52,7 @@ _COMPLETE_SHARD_STATES = (State.SERVING, State.FROZEN)
 def shard_history(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
     """Yield the history of the shards of the peer in `directory`, as {batch: objects of `_history_segments`}.
 
-    `shards` is the number of shards, if it is known. If `only` is given, only those shards are reported.
+    `shards` is the number of shards, if it is known. If `only` is given, only those shards get segments.
     """
     batch, size = [], 0
     for row in _history_segments(directory, shards, None if only is None else set(only)):

@@ -52,8 +52,9 @@ def write_counts(
     changed.
 
     Yield {rows}. A row has the fields of `write_runs.LoggedWrite` up to `to_key`, and ends with the token and the
-    index. The final object is {start, start_ms, end, restored}: the index and the time (None if unknown) after which
-    the count began, the index at which it ended, and whether it began with a restore.
+    index. The final object is {start, start_ms, end, restored}: the index and the time after which the count began
+    (None if unknown; 0 if nothing before is missing, or with `around`), the index at which it ended, and whether it
+    began with a restore.
 
     With `key`, each row also says what happened to that key. `prefix` and `key` are in hex. If `shards` is None, the
     number of shards is read from the disk. `names` maps token ids to names. `around` is a first and a last time in ms;

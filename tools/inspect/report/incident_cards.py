@@ -46,8 +46,7 @@ _NO_MAJORITY_STEP_DOWN_TEXT = "stepped down, because it was cut off or its follo
 class CardBuilder:
     """A builder of the cards beside the chart whose time axis is `axis`.
 
-    `fork_times` maps a group to the first and the last time of the committed entries at its fork. `paths` are the
-    directories to put into suggested commands.
+    `fork_times` is as in `log_excerpt.Excerpt`. `paths` are the directories to put into suggested commands.
     """
 
     axis: Axis

@@ -26,8 +26,8 @@ MAX_EXCERPT_JSON_CHARS = 32 << 20
 ENTRIES_AROUND_INCIDENT = 20
 """The number of entries listed on each side of the time bucket in which an incident begins or ends."""
 MAX_OLDER_RANGES = 24
-"""The maximum number of ranges of older entries that are listed; the worst incidents come first. Each range needs a
-replay of its own."""
+"""The maximum number of ranges of older entries that are listed. Forks and damaged entries come first, and then the
+worst incidents. Each range needs a replay of its own."""
 MAX_OPERATION_TEXT_CHARS = 1000
 """The number of characters after which the description of an operation is truncated."""
 
@@ -37,8 +37,8 @@ class Excerpt:
     """The log entries selected for the page, out of `total` entries. Each is a JSON string for the page's script, and
     each group's entries are in order.
 
-    `limits` are sentences that say what is left out. `fork_times` maps a group to the first and the last time of the
-    committed entries at its fork.
+    `limits` are sentences that say what is left out. `fork_times` maps a group to the earliest and the latest time at
+    which a side of its fork begins, among the sides that may be committed.
     """
 
     entries: list[str] = field(default_factory=list)
