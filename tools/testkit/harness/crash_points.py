@@ -8,7 +8,8 @@ from typing import Protocol
 from shardkv.store.failpoints import FAILPOINTS
 
 REACH_CRASH_POINT_TIMEOUT_S = 10.0
-"""When a block of `crash_at` ends, the peer has this many seconds left to reach its crash point."""
+"""By default, a peer has this many seconds left to reach its crash point when a block of `crash_at` ends. It also
+limits the waits for a peer to notice a change of its disk."""
 POLL_S = 0.01
 MAX_CRASH_OCCURRENCE = 999_999_999
 """The largest `occurrence` that `crash_at` accepts: a failpoint's setting cannot express a larger count."""
