@@ -1,7 +1,8 @@
 """Named tables in a database, with durable transactions. This package knows nothing about Raft.
 
-**The rule of this package**: a write transaction is durable when its block ends normally. Otherwise it has no effect.
-All commits are synced; there is no option to change that. If a commit fails, the peer must exit.
+**The rule of this package**: a write transaction is durable when its block ends normally. If the block raises, it has
+no effect. All commits are synced; there is no option to change that. If a commit fails, its outcome is unknown, and the
+peer must exit.
 
 An *engine* is one open database. A *payload* is the value of a key, and a *record* is a payload with its checksum. To
 *fence* an engine is to make it refuse all further calls. The *owner* is the one process that may write; processes that

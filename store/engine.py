@@ -1,7 +1,7 @@
 """What a database can do: the protocols that all engines and writers implement.
 
 An `Engine` is one database. It has named tables of keys and payloads, in the order of the keys. Transactions are
-synchronous on purpose: no transaction may last over an `await`. The engine adds a version and a checksum to each
+synchronous on purpose: no write transaction may last over an `await`. The engine adds a version and a checksum to each
 payload and checks them at every read (`shardkv.store.records`). A damaged record raises `CorruptRecord` and is never
 skipped.
 

@@ -2,4 +2,4 @@
 
 
 class StoreError(Exception):
-    """A problem with this peer's storage. The peer reports it in one line and exits."""
+    """A problem with this peer's storage. Unless the peer can repair it, it reports it in one line and exits."""

@@ -35,7 +35,7 @@ def keep_env_from_being_freed(env: object, until: ExitStack) -> None:
 
 @contextmanager
 def allow_reopen_after_fork(path: Path) -> Iterator[None]:
-    """Let py-lmdb, in this block, open the path even if it is `fork_inherited_env_paths`.
+    """Let py-lmdb, in this block, open the path even if it is in `fork_inherited_env_paths`.
 
     Raises `CannotOpen` if the installed py-lmdb tracks its open files in a way that cannot be patched, and refuses to
     open the path.

@@ -322,7 +322,7 @@ class MemoryEngine:
 
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
-        """See `Engine.write`."""
+        """See `Engine.write`. Here a failed commit has no effect, and does not fence the engine."""
         self._check()
         if self._writing:
             raise StoreError("a write transaction is open already; there is one at a time")
@@ -389,7 +389,7 @@ class MemoryEngine:
         return sum(self.disk.tables[table].size_bytes for table in tables)
 
     def fence(self) -> None:
-        """See `Engine.fence`. Open read transactions end."""
+        """See `Engine.fence`. Open read transactions end. An open write transaction fails only at its commit."""
         self._end(EndReason(EngineFenced, "the engine is fenced: its peer is dead"))
 
     def close(self) -> None:

@@ -7,8 +7,9 @@ Two things give space back (`LmdbEngine._trim`). A commit that outgrows the rese
 size again, and XFS keeps that space in a file that has a reserve. And an embedded store that is closed keeps only
 `reserve_bytes_when_closed`. In both cases the reserve that stays becomes a part of the file's length.
 
-**The rule of this module**: a commit begins only if `Reserve.commit_shortfall` finds space for it. LMDB does not tell
-how many pages a commit will write, so that is an estimate (`_needed_bytes`). A commit that fails all the same is fatal.
+**The rule of this module**: a commit begins only if `Reserve.commit_shortfall` finds space for it, or if it is so small
+that it certainly fits. LMDB does not tell how many pages a commit will write, so that is an estimate (`_needed_bytes`).
+A commit that fails all the same is fatal.
 
 Where a file system cannot allocate ahead, only its free space counts.
 """
@@ -40,7 +41,8 @@ _FALLOC_FL_KEEP_SIZE = 1  # FALLOC_FL_KEEP_SIZE
 
 
 def reserve_bytes_when_closed(size_bytes: int, used_bytes: int) -> int:
-    """Return how much of a reserve of `size_bytes` a closed database keeps: enough for a copy of each of its pages."""
+    """Return how much of a reserve of `size_bytes` a closed database keeps: enough for a copy of each of its pages, but
+    at most `size_bytes`."""
     return min(size_bytes, max(MIN_CLOSED_RESERVE_BYTES, used_bytes))
 
 

@@ -26,9 +26,9 @@ class Scrubber:
         """Whether the last step has ended at a damaged record, which must not be reported again."""
 
     def step(self, records: int, size_bytes: int) -> list[CorruptRecord]:
-        """Read about `records` records or `size_bytes` bytes. Returns the damage that it finds. A step ends early at
-        the end of a table. If a table cannot be read further, this is reported as a record without a key, and the
-        rest of the table is skipped. Raises `EngineFenced`."""
+        """Read about `records` records or `size_bytes` bytes. Returns the damage that it finds. A step ends early at a
+        damaged record, and at the end of a table. If a table cannot be read further, this is reported as a record
+        without a key, and the rest of the table is skipped. Raises `EngineFenced`."""
         found: list[CorruptRecord] = []
         table = self._tables[self._at]
         left, room = records, size_bytes

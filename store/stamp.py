@@ -82,7 +82,7 @@ def raise_format_version(txn: WriteTxn, version: int) -> None:
 
 
 def stamped_peer_and_incarnation(txn: ReadTxn) -> tuple[int, int] | None:
-    """Return the peer's number and incarnation in the stamp; None if the stamp cannot be read."""
+    """Return the peer's number and incarnation in the stamp; None if the stamp is missing or fails its checksum."""
     try:
         payload = txn.get("meta", STAMP_KEY)
     except CorruptRecord:

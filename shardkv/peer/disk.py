@@ -283,11 +283,11 @@ class CommitProgress(Protocol):
 
     @property
     def busy_since(self) -> float | None:
-        """When the running commit began; None if none runs."""
+        """When the oldest unfinished job was submitted; None if there is none."""
 
     @property
     def finished(self) -> int:
-        """How many commits have ended."""
+        """A counter that grows unless the disk hangs. See `Writer.finished`."""
 
 
 async def watch_disk(

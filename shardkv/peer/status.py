@@ -199,7 +199,7 @@ class BriefStatus(PeerInfo, ReplicaStatus, HostStatus):
     map_used_bytes: int
     """The size of state/."""
     commit_s: float
-    """How long the last commits took on average."""
+    """How long the last short commits of log/ took on average. Always 0 for a kvsrv."""
     port: PortStatus
     no_space: bool
 
