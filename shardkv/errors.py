@@ -57,7 +57,7 @@ class Refused(KvError):
 
 
 class LockLost(KvError):
-    """The client does not hold the lock any more. Somebody else may have it. Nothing was written."""
+    """The client does not hold the lock any more. Somebody else may have it. A write that raises this had no effect."""
 
 
 class NotANumber(Refused):
