@@ -79,7 +79,7 @@ class RecordedRun:
     changed: list[int] = field(default_factory=list)
     """The variables that the check uses and this run has changed, as indexes into `InheritedState.variables`."""
     times: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """The access and change times of the files after `setup`, by path."""
+    """The access and modification times of the files after `setup`, by path."""
     gaps: set[str] = field(default_factory=set)
     limit_remarks: list[str] = field(default_factory=list)
     """Remarks for the summary about buffered writes that were not tried as interrupt points."""

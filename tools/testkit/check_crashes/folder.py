@@ -61,7 +61,8 @@ def open_descriptors() -> dict[int, str]:
 def moved_aside(folder: Path) -> Iterator[Tree]:
     """Rename `folder` out of the way for the duration of the block, and yield its contents.
 
-    The block can put other files at that path. Afterwards the original is restored, even after SIGTERM or SIGHUP.
+    The block can put other files at that path. Afterwards the original is restored, in the main thread even after
+    SIGTERM or SIGHUP.
     """
     __tracebackhide__ = True
     lock = Path(f"{folder}.before-crashes")
@@ -210,8 +211,8 @@ def read_tree(folder: Path) -> Tree:
 
 
 def read_access_and_change_times(folder: Path) -> dict[str, tuple[int, int]]:
-    """Return the access and change time of each file in `folder`, by relative path. No file is opened, because closing
-    it would release the process's locks on it."""
+    """Return the access and modification time of each file in `folder`, by relative path. No file is opened, because
+    closing it would release the process's locks on it."""
     found = {}
     for place, _, names in os.walk(folder):
         for path in (Path(place, name) for name in names):

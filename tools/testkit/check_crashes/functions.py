@@ -29,7 +29,7 @@ ASYNCIO_ON_TRIO_MESSAGES = ("no running event loop", "no current event loop", "t
 """Parts of the error messages that appear when Trio runs a coroutine that was written for asyncio."""
 thread_and_subtest_errors: list[BaseException] = []
 """In a forked process, this collects the errors of threads and subtests. They make the run fail even if its function
-returns."""
+returns, unless a fault was injected into the run."""
 
 
 class NeedsAsyncio(BaseException):
@@ -134,8 +134,8 @@ class ForkFailure(NamedTuple):
     message: str = ""
     classes: Sequence[str] = ()
     ends_test: bool = False
-    """Whether the error ends the whole test and says nothing about the disk state: a skip, a refusal, or Hypothesis'
-    `assume`."""
+    """Whether the error ends the whole test and says nothing about the disk state: a skip, a refusal, a `Misuse`, or
+    Hypothesis' `assume`."""
     side_effect: str = ""
     """An explanation of how `check_crashes` itself may have caused the failure, or ""."""
 

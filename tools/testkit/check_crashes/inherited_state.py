@@ -51,7 +51,8 @@ class InheritedState(ModuleState):
         self.initial_fingerprints = self.fingerprints()
 
     def clear_caches(self) -> None:
-        """Empty the inherited `functools` caches, so that they are as in a new process."""
+        """Empty the inherited `functools` caches, so that they are as in a new process. Those of Python and of the test
+        tools are kept."""
         for function in self.caches:
             function.cache_clear()
 

@@ -211,8 +211,9 @@ class Injector:
     def serve(self, pid: int, position: int) -> None:
         """Answer one intercepted system call of the program under test: let it proceed, or inject the fault.
 
-        Call this in the test's process. `pid` is the leader of the program's process group. `position` is the current
-        length of the strace output, by which the call is found in that trace later.
+        Call this in the test's process. The first call only receives the seccomp listener from the fork. `pid` is the
+        leader of the program's process group. `position` is the current length of the strace output, by which the call
+        is found in that trace later.
         """
         if self._listener < 0:
             (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]  # type: ignore[attr-defined, unused-ignore]

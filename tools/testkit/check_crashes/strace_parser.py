@@ -62,8 +62,8 @@ def open_files_mark() -> str:
 
 
 def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
-    """Yield the lines of strace's output file, up to the zero bytes that pad it. The offset at which each line begins
-    is added to `positions`."""
+    """Yield the lines of strace's output file, up to the zero bytes that pad it, except lines that were cut off and
+    most anonymous `mmap` calls. The offset at which each line begins is added to `positions`."""
     with trace.open("rb") as file:
         position = 0
         while file.peek(1)[:1].strip(b"\0"):

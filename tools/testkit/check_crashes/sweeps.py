@@ -231,7 +231,8 @@ class InterruptOrDiskFullSweep(BaseSweep):
             raise refusal_error(f'the kind "{self.kind}" never struck: {why}. Leave it out of `kinds`')
 
     def _try_each(self, run: RecordedRun, faults: list[FileCallFault], runs: int, earlier: list[str]) -> None:
-        """Repeat `run` with each of the first `runs` faults, and note the outcomes."""
+        """Repeat `run` with each of at most `runs` faults, and note the outcomes. Stop after a hang, and soon after the
+        sweep's first failure."""
         __tracebackhide__ = True
         for fault in faults:
             if not runs or CAUSE_TIMEOUT in self.failures:
@@ -312,9 +313,9 @@ class InterruptOrDiskFullSweep(BaseSweep):
         worth another run.
 
         The hook that finds source lines is off during a search, because it is slow, and would raise KeyboardInterrupt
-        at places where Python itself never does. So for the first fault that fails with a new cause, this repeats the
-        recorded execution `run` with the same `fault` and the hook on. Any other failure is returned unchanged, as is
-        one that does not recur.
+        at places where Python itself never does. So for the first fault that fails with a new cause other than a hang,
+        this repeats the recorded execution `run` with the same `fault` and the hook on. Any other failure is returned
+        unchanged, as is one that does not recur.
 
         `earlier` has the report's lines for what happened before `run`. `line` is the source line to name for the fault
         if the repetition finds none.

@@ -1,7 +1,8 @@
 """Check what the controllers' changes have left: each has its history and outcome, and each shard is only at its owner.
 
-**The rule**: only the leftovers of a change made during the workload are a failure, and only after its cleanup.
-Anything else that looks wrong, or cannot be looked at, is a remark. No call goes to a peer that is down.
+**The rule**: a missing history entry or outcome is a failure. So is a misplaced shard, but only if a change during the
+workload has left it, and only after that change's cleanup. Anything else that looks wrong, or cannot be looked at, is a
+remark. No call goes to a peer that is down.
 """
 
 from __future__ import annotations
