@@ -178,7 +178,8 @@ occurs twice, cbor2 puts it into an error message."""
 def find_end(data: bytes, at: int, items_max: int) -> int:
     """Return where the CBOR value at `at` ends, without building it, which is safe for bytes from anybody.
 
-    Raises `CodecError` if the value has more than `items_max` items, more than `MAX_TEXT_BYTES` of text, or no end.
+    Raises `CodecError` if the value has more than `items_max` items, more than `MAX_TEXT_BYTES` of text, or lacks
+    items. If its last string is cut off, the result is beyond the end of `data`.
     """
     seen, missing, text_bytes, has_map = 0, 1, 0, False
     while missing:

@@ -25,16 +25,18 @@ class RaftConfig:
     """The time between two heartbeats of a leader. In an idle group, a follower may also learn of a commit this
     late."""
     idle_after_s: float = 1.0
-    """A group is idle when nothing has happened for this long."""
+    """A group becomes idle when nothing has happened for this long, provided that all its peers are up to date and
+    healthy."""
     idle_heartbeat_s: float = 1.0
     """The time between two heartbeats in an idle group. Its followers wait this much longer for a heartbeat, so all
     peers must use the same value. If it equals `heartbeat_s`, no group is ever idle."""
     election_min_s: float = DEFAULT_ELECTION_TIMEOUT_MS / 1000
     """The shortest election timeout, at least two heartbeats. For this long a peer that hears a leader votes for nobody
-    else, and a leader's lease lasts nearly as long. So no peer may have a shorter one than a leader with a lease."""
+    else, except in a hand-over or a fast failover, and a leader's lease lasts nearly as long. So no peer may have a
+    shorter one than a leader with a lease."""
     election_max_s: float = 2 * DEFAULT_ELECTION_TIMEOUT_MS / 1000
-    """The longest election timeout. A leader that cannot reach a majority for this long steps down. A restarted peer
-    does not vote for this long."""
+    """The longest election timeout. A leader that cannot reach a majority for this long steps down; idle time does not
+    count. A restarted peer does not vote for this long, unless it is the only member."""
     lag_s: float = 30.0
     """How long after a lagging peer was last heard the log entries that it needs are still kept, as far as
     `NodeLimits.behind_bytes` allows."""
@@ -50,15 +52,15 @@ class RaftConfig:
     window_messages: int = 64
     """The most unanswered appends to one peer."""
     window_bytes: int = 2 << 20
-    """The most bytes of unanswered appends to one peer."""
+    """No further append is sent to a peer while this many bytes of appends to it are unanswered."""
     uncommitted_bytes_max: int = 32 << 20
-    """A leader refuses proposals while it has more uncommitted bytes than this. One entry is always accepted."""
+    """A leader refuses a proposal that would take its uncommitted bytes above this. If all entries are committed, one
+    of any permitted size is accepted."""
     effects_bytes_max: int = 4 << 20
-    """The most bytes that one `take_effects()` returns to be saved, and to be applied. It always returns at least one
-    entry."""
+    """The most bytes that one `take_effects()` returns to be saved, and to be applied. A single entry may exceed it."""
     read_hedge_s: float = 0.02
-    """A read first asks only as many peers as it needs for a majority. If they do not answer in this time, it asks
-    all. The same happens if an append is not committed in this time. At most one heartbeat."""
+    """A read usually first asks only as many peers as it needs for a majority. If they do not answer in this time, it
+    asks all. The same happens if an append is not committed in this time. At most one heartbeat."""
     reads_max: int = 8192
     """The most reads that may wait at a leader."""
     read_rounds_max: int = 16

@@ -246,7 +246,8 @@ class RaftCore:
 
     def _apply_term_rule(self, sender: PeerId, message: Message, now: float) -> bool:
         """Compare the message's term with this peer's, before any other rule (section 5.1). A greater term makes this
-        peer a follower, and a message of an older term has no effect. Return whether the message must be processed
+        peer a follower, except in a pre-vote, its grant, or a request for a vote that a recent leader rules out. A
+        message of an older term has no effect, but may be answered. Return whether the message must be processed
         further."""
         state = self.state
         if message.term > state.term:
@@ -409,7 +410,7 @@ class RaftCore:
 
     def short_of_space(self) -> bool:
         """Return whether writes that need space must be refused: this peer is short of disk space, or it leads a group
-        in which no majority has enough."""
+        in which no majority has enough. During a hand-over the result is False."""
         role = self.state.role
         return leadership.short_of_space(self.state, role) if isinstance(role, Leader) else self.state.no_space
 
@@ -558,8 +559,8 @@ class RaftCore:
         self.state.first_stored = to.index + 1 if first_stored is None else first_stored
 
     def keep_from(self, now: float) -> int:
-        """Return the index of the oldest entry that compaction should keep, because a peer that is behind and was heard
-        lately still needs it. If no peer is behind, this is the index after the last entry."""
+        """Return the index of the oldest entry that compaction should keep for other peers. See
+        `leadership.oldest_index_followers_need`."""
         return leadership.oldest_index_followers_need(self.state, now)
 
     def deleting_below(self, first: int) -> None:

@@ -4,8 +4,8 @@ A peer that has heard no leader for a while first asks whether it could win (a *
 yes, it begins a new term and asks for votes.
 
 **The rule of this module**: a peer votes once in a term, for a peer whose log is at least as complete as its own. It
-does not vote while it hears a leader (`has_recent_leader`), nor for a short time after a restart, because it may have
-forgotten that it heard one.
+does not vote while it hears a leader (`has_recent_leader`), unless that leader hands over. Nor does it vote for a short
+time after a restart, because it may have forgotten that it heard one.
 """
 
 from __future__ import annotations
@@ -103,15 +103,16 @@ def lost(state: CoreState) -> bool:
 def has_recent_leader(state: CoreState, now: float) -> bool:
     """Return whether this peer must refuse its vote because it leads, or has heard a leader a short time ago.
 
-    That holds even in a greater term, because the leader's lease depends on it. The exception is a leader without a
-    lease whose process is known to have died (`shardkv.raftlog.failover`).
+    That holds even in a greater term, because the leader's lease depends on it. `on_request_vote` makes an exception
+    for a hand-over. A leader does not count here if it has no lease and its process is known to have died
+    (`shardkv.raftlog.failover`).
     """
     heard = now - state.leader_heard < state.config.election_min_s and not state.loss.lost
     return isinstance(state.role, Leader) or heard
 
 
 def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
-    """Grant or refuse a vote or a pre-vote.
+    """Grant or refuse a vote or a pre-vote. A pre-vote gets no reply while this peer checks on an idle leader.
 
     A request for a real vote never has a newer term here, because `RaftCore.step` has moved this peer into that term.
     """

@@ -57,7 +57,8 @@ def well_formed(message: AppendEntries) -> bool:
 
 def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, now: float) -> None:
     """Handle entries from the leader: append the new ones if they continue this peer's log, and otherwise refuse them.
-    Entries are removed only if a term differs, so a delayed message removes nothing."""
+    Entries are removed only if a term differs, so a delayed message removes nothing. While a snapshot is being
+    installed, they are dropped without a reply."""
     role = on_leader_contact(state, sender, now)
     if state.installing is not None:
         return  # a snapshot is replacing the log; the leader sends the entries again
@@ -172,7 +173,8 @@ def _reply_to_heartbeat(state: CoreState, leader: PeerId, role: Follower, contex
 
 
 def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, now: float) -> None:
-    """Handle one chunk of the leader's snapshot, and pass it on to the node, which collects the chunks.
+    """Handle one chunk of the leader's snapshot, and pass it on to the node, which collects the chunks. A peer that has
+    seen a fork drops it.
 
     The core learns that the leader is alive, and that the snapshot's last entry is committed. If this peer's log has
     that entry, the node then sees that it needs no snapshot.

@@ -9,7 +9,7 @@ position.
 **The scrub** reads both databases, record by record, and checks them:
 
     log/      A damaged record is written again from memory, which has the hard state and the whole log after the
-              base. Nothing is lost. A damaged line of the journal is deleted.
+              base. A damaged compacted entry or line of the journal is deleted.
     state/    Damage ends the peer. It starts again with an empty state/ and gets everything from the log or from
               another peer. A single record is not repaired: if one is damaged, others may be, too.
 
@@ -207,7 +207,8 @@ class Scrub:
         self.found = 0
         """The number of damaged records found."""
         self.repaired = 0
-        """The number of damaged records that were rewritten or deleted."""
+        """The number of damaged records that were rewritten or deleted, not counting the hard state and compacted
+        entries."""
         self._node = node
         self._stamp = stamp
         self._hurry = hurry
@@ -221,7 +222,8 @@ class Scrub:
 
     @property
     def records(self) -> int:
-        """The number of records read, in both databases."""
+        """The number of records read, in both databases. The count for state/ starts again when a snapshot replaces
+        it."""
         return self._log.records + self._state.records
 
     @property

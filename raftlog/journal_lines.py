@@ -59,7 +59,8 @@ PEER_UNREACHABLE = "could not reach a peer"
 """The connection to the line's `peer` broke, and a new one could not be made."""
 
 DROPPED_ENTRIES = "dropped entries {} to {}"
-"""The peer has truncated its log, because these entries conflict with its leader's."""
+"""The peer has truncated its log, because these entries conflict with its leader's, or because it led and found that it
+went back in time."""
 
 SNAPSHOT_LAST_INDEX = "snapshot reaches entry {}"
 """The last index of the snapshot in the next line "snapshot installed"."""

@@ -81,7 +81,7 @@ class ProposalRefusal(IntEnum):
 
     NOT_LEADER = 1
     TRANSFERRING = 2
-    """The leader is handing over to another peer."""
+    """The leader is handing over to another peer, or must do so because it has lost its state."""
     TOO_LARGE = 3
     BUSY = 4
     """The log has too many bytes that are not committed yet. Try again later."""
@@ -92,7 +92,7 @@ def propose(
 ) -> list[LogId | ProposalRefusal]:
     """Append to the leader's log, in order, each proposal that fits within the limit on uncommitted bytes. Return, for
     each proposal, its position in the log or why it was refused. All are refused while the leader is handing over to
-    another peer."""
+    another peer, or has lost its state."""
     outcomes: list[LogId | ProposalRefusal] = []
     room = proposal_room_bytes(state)
     for proposal in proposals:
@@ -235,8 +235,9 @@ def on_entries_read(
 
 
 def oldest_index_followers_need(state: CoreState, now: float) -> int:
-    """Return the index of the oldest entry that a peer which is behind still needs, or the index after the last entry
-    if no peer is behind.
+    """Return the index of the oldest entry that should be kept for another peer, or the index after the last entry if
+    there is none. A peer counts if it is getting a snapshot, or was heard within `lag_s` and can still be served from
+    the log.
 
     A leader knows which peers are behind, and tells its followers in its heartbeats. For peers that it has not heard
     yet, a new leader uses what the last leader told it.
@@ -456,7 +457,7 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
 
 def _is_needed_for_quorum(state: CoreState, peer: PeerId) -> bool:
     """Return whether the group has no majority without `peer`, because it has at most two voters (see
-    `Heartbeat.needed`).
+    `Heartbeat.needed`). Always False below `features.HEARTBEAT_NEEDED_FLAG`.
 
     `peer` counts as a voter even if it is a learner, because it may be promoted by the time it gets the heartbeat. The
     voters of the committed membership count too, because a later change may still be truncated.
@@ -662,8 +663,8 @@ def hand_over_if_short_of_space(state: CoreState, leader: Leader, now: float) ->
 def hand_over_if_state_lost(state: CoreState, leader: Leader, now: float) -> None:
     """If this leader has lost its state, hand over to a voter that has one, as soon as there is such a voter.
 
-    Such a peer leads only if nobody else could win, because it alone had the end of the log. Until it has handed over,
-    the group serves no writes and no reads.
+    Such a peer campaigns late, so it usually leads only if nobody else could win, because it alone had the end of the
+    log. Until it has handed over, the group serves no writes and no reads.
     """
     if not state.needs_snapshot or leader.transfer_to is not None:
         return

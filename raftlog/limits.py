@@ -13,10 +13,10 @@ class NodeLimits:
     """When a node batches, flushes and compacts. Sizes in bytes, times in seconds."""
 
     batch_operations: int = 64
-    """The most operations in one entry, each counted with its `StateMachine.weight`.
-    With 1, each operation gets its own entry, as in the labs."""
+    """An entry ends when it has at least this many operations, each counted with its `StateMachine.weight`. With 1,
+    each operation gets its own entry, as in the labs."""
     batch_bytes: int = 256 << 10
-    """An entry ends when its operations have this many bytes."""
+    """An entry ends before the operation that would take it above this many bytes. A single operation may exceed it."""
     inbox_slice: int = 512
     """The most messages that one turn processes before it does anything else."""
     queue_operations: int = 8192
@@ -26,14 +26,15 @@ class NodeLimits:
     log_bytes: int = 16 << 20
     """The log is compacted when it is longer than this."""
     keep_bytes: int = 8 << 20
-    """A compaction leaves this much, for followers that are a little behind."""
+    """A compaction leaves at least this much, for followers that are a little behind."""
     behind_bytes: int = 8 << 30
-    """Compacted entries stay on disk for followers that are further behind, up to this size, and up to the size of
-    the state. Beyond that a snapshot is cheaper. With 0, only entries that a snapshot needs are kept."""
+    """Compacted entries stay on disk for followers that are further behind, up to this size, and up to the size of the
+    state or four times `log_bytes`, whichever is larger. Beyond that a snapshot is cheaper. With 0, only entries that a
+    snapshot needs are kept."""
     behind_entries: int = 512
     """The most entries that one turn reads from the disk for a follower."""
     behind_read_bytes: int = 256 << 10
-    """The most bytes of entries that one turn reads from the disk for a follower. One entry is always read."""
+    """A turn stops reading entries from the disk for a follower when it has read this many bytes."""
     flush_bytes: int = FLUSH_THRESHOLD_BYTES
     """A flush starts when the effects in memory take more than this."""
     pending_bytes: int = 32 << 20
@@ -42,7 +43,7 @@ class NodeLimits:
     apply_s: float = 0.02
     """A turn applies no further entry after this time."""
     flush_idle_s: float = 2.0
-    """Effects are flushed after this time at the latest. docs/internals/decisions.md says why."""
+    """A flush is due when effects have waited for this time. docs/internals/decisions.md says why."""
     snapshot_retry_s: float = 0.5
     """A chunk of a snapshot is sent again if there is no reply in this time, and no bytes move to the peer."""
     snapshot_patience_s: float = 10.0

@@ -28,7 +28,7 @@ class LogView:
         self.membership = base_membership
         """The current membership: the latest in the log, committed or not (section 6)."""
         self.membership_since = base.index
-        """The index of the entry that set the current membership."""
+        """The index of the entry that set the current membership, or the base's if that entry is compacted."""
         self.append(entries)
 
     # --- reading -------------------------------------------------------------------------------------------------

@@ -180,8 +180,8 @@ class StateMachine(Protocol):
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
         """Return the earliest command that the machine needs at a certain time; None if it waits for nothing. The
-        leader proposes the command when this time has come, without a session. Called after each entry, so it must be
-        fast. It may not read what `settle` writes."""
+        leader proposes the command when this time has come, without a session. A leader calls this whenever it has
+        applied entries, so it must be fast. It may not read what `settle` writes."""
         return None
 
     def state_hash(self, txn: ReadTxn) -> bytes:
@@ -264,9 +264,9 @@ class ReplicatedStateMachine(Protocol):
         """Call `read(view)` when a linearizable read is possible, and `done` with its result. If it is not possible,
         call only `done`, with the reason. `view` is valid only during the call.
 
-        With `early`, `read` may be called before the leader is confirmed, and the result is kept until then; use it
-        for small results. With `anywhere`, any peer reads its own state, which may be old. If `caller` is gone,
-        nothing is called.
+        With `early`, `read` may be called before the leader is confirmed, and the result is kept until then; use it for
+        small results. With `anywhere`, any peer reads its own state, which may be old. If `caller` is gone, both calls
+        may be skipped.
         """
         ...
 

@@ -90,9 +90,10 @@ class DiskIds:
     """What a peer knows of its group's disks."""
 
     ids: Mapping[PeerId, int]
-    """The disk id of each peer. A forming peer knows only its own at first, then those of all members."""
+    """The disk id of each peer. A forming peer knows only its own at first, then those of all members. Empty for a peer
+    that never formed."""
     formed: bool
-    """Whether this peer is a voter."""
+    """Whether this peer is not forming: it is a voter, or recovers."""
 
     def encode(self) -> list[Any]:
         """Return the fields of the answer to another member."""

@@ -1,8 +1,8 @@
 """The messages between the peers of a group.
 
-Messages may be lost, repeated or reordered. Each one has the sender's `term`. Most of them can be sent at once. The
-others are *promises*: the core holds them back until the disk has what they promise (see `shardkv.raftlog.core`).
-`shardkv.raftlog.codec` has the encoding.
+Messages may be lost, repeated or reordered. Each one has the sender's `term`, except for a pre-vote and its grant. Most
+of them can be sent at once. The others are *promises*: the core holds them back until the disk has what they promise
+(see `shardkv.raftlog.core`). `shardkv.raftlog.codec` has the encoding.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class AppendReply:
     """After a refusal: the term that the follower has at `prev_index`; 0 if its log is too short."""
     context: int = 0
     counts: bool = True
-    """False from a recovering peer: it takes entries, but does not count for a majority."""
+    """False from a recovering or forming peer: it takes entries, but does not count for a majority."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,8 @@ class HeartbeatReply:
     match: int
     """What the follower has acknowledged already, as far as it is still durable."""
     context: int = 0
-    """0 if there was no heartbeat: the follower of an idle group asks for one (see `follower.end_idle`)."""
+    """The heartbeat's round. 0 if the follower of an idle group asks for a heartbeat (see `follower.end_idle`), and in
+    the reply to a leader of an older term."""
     counts: bool = True
     no_space: bool = False
     """The peer's disk or map is nearly full."""
@@ -172,7 +173,8 @@ class SnapshotReply:
     wanted: int
     """The number of the chunk that the receiver needs next."""
     installed: bool = False
-    """The snapshot is installed and durable."""
+    """The receiver has everything up to the snapshot's position on disk: it has installed the snapshot, or did not need
+    it."""
     after: bytes = b""
     """The next chunk begins after this row."""
     space: SnapshotSpace = SnapshotSpace.ENOUGH

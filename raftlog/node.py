@@ -156,8 +156,8 @@ class Node:
     """One running peer. It gives the core its input, and carries out the effects on log, state machine and network.
 
     `clock` is any monotonic clock in seconds that also counts suspended time. `wall_ms` is the wall time, which may be
-    wrong. `fatal(exception)` is called once if the peer must exit. It is allowed to end the process instead of
-    returning.
+    wrong. `fatal(exception)` is called if the peer must exit. It may end the process. If it returns, it may be called
+    again.
     """
 
     _gather_bytes = FOLLOWER_APPLY_BATCH_BYTES
@@ -409,7 +409,7 @@ class Node:
 
         With `early`, `read` may run before a majority has confirmed this leader, and its result is kept until then.
         With `anywhere`, any peer reads its own state, which may be old. `caller` stands for the client that waits for
-        the result; if that client no longer waits, nothing is called.
+        the result; if that client no longer waits, both calls may be skipped.
         """
         if anywhere:
             self._reads.add_ready(read, done, caller)
@@ -653,8 +653,8 @@ class Node:
 
     def _count_proposable(self, most: int) -> int:
         """Return how many of the first `most` operations in the queue of submitted ones may be proposed now, within the
-        limit on uncommitted bytes in the log. The others stay in the queue, because clients would only send them again
-        if they were refused."""
+        limit on uncommitted bytes in the log; at a leader, none while applying or flushing is behind. The others stay
+        in the queue, because clients would only send them again if they were refused."""
         if not self.is_leader():
             return most  # they are refused
         # Applying or flushing is behind, and more entries would only pile up in memory.
@@ -892,8 +892,8 @@ class Node:
     # --- the end -------------------------------------------------------------------------------------------------
 
     async def hand_over(self) -> bool:
-        """If this peer leads, make the voter with the longest log the leader, and wait a short time for that. Return
-        True if this peer does not lead afterwards."""
+        """If this peer leads, ask the recently heard voter with the longest log to take over, and wait a short time for
+        that. Return True if this peer does not lead afterwards."""
         role = self.core.state.role
         if isinstance(role, Leader):
             self._end_idle()
@@ -908,8 +908,8 @@ class Node:
         return not self.is_leader()
 
     async def stop(self) -> None:
-        """Shut down cleanly: hand over, flush, write the journal, and answer every waiting request. Then `run`
-        returns."""
+        """Shut down cleanly: hand over, flush, write the journal, and answer the waiting requests as `close` does. Then
+        `run` returns."""
         await self.hand_over()
         self._gather_bytes = 0
         self._ring()
@@ -930,8 +930,8 @@ class Node:
         self.close()
 
     def close(self) -> None:
-        """Answer every request that still waits, without using the disk. If an operation may or may not take effect,
-        its answer is `Unknown`."""
+        """Answer the requests that still wait, without writing to the disk. Reads that wait for their heartbeat round
+        get no answer. If an operation may or may not take effect, its answer is `Unknown`."""
         for _, done in self._submitted:
             done(NotTaken("the peer stops"))
         self._submitted.clear()

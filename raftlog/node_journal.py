@@ -112,7 +112,8 @@ class NodeJournal:
     # may have waited in a socket while this peer was paused.
 
     def unreachable(self, peer: PeerId, now: float) -> None:
-        """Record that `peer` cannot be dialled, and when it was last known to run."""
+        """Record that `peer` cannot be dialled, and when it was last known to run. Repeats add no line
+        (`SAME_DISCONNECT_WINDOW_S`, `MAX_DISCONNECT_LINES_PER_TERM`)."""
         state = self._state
         if not self._count_failed_dial(peer, now):
             return

@@ -161,7 +161,8 @@ class NodeReads:
             self._asked.extend(read for read in asked if read.early and read.unconfirmed)
 
     def answer(self, done: ReadDone) -> None:
-        """Make the reads of an ended heartbeat round ready, or refuse them if this peer does not lead."""
+        """Make the reads of an ended heartbeat round ready, or answer them with `NotLeader` if the core has refused
+        them."""
         reads: list[_PendingRead] = done.token
         for read in reads:
             read.unconfirmed = False

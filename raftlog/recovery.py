@@ -119,7 +119,8 @@ def recover(
     * `save_cut`: gets the readable entries that a repair is about to cut. Only a throwaway copy of a disk needs none.
 
     Raises `StateLost` if state/ cannot be used, `CorruptLog` for damage that cannot be repaired, and what `save_cut`
-    raises. Then nothing was changed, except that an interrupted installation may have been finished.
+    raises. Then nothing was changed, except that an interrupted installation may have been finished, or a repair made
+    that was not enough.
     """
     applied = _state_position_and_membership(state)
     earlier_notes = [f"state/ was emptied: {renewed}"] if renewed else []

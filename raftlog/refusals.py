@@ -8,7 +8,7 @@ NEEDS_UPGRADE_TEXT = f"a group changes its members from level {features.MEMBER_C
 """The refusal to add or remove a member at too low a level."""
 
 NO_MAJORITY_TEXT = "no majority"
-"""A part of every refusal of a change for which too few peers are working."""
+"""A part of the refusals which say that too few peers are working for a change."""
 
 NO_MAJORITY_WITHOUT_PEER_TEXT = f"{NO_MAJORITY_TEXT} without peer"
 """A part of the refusal that says that the other peers are too few to replace a peer, so it is useless to ask again.

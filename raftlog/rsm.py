@@ -258,7 +258,8 @@ class Rsm:
         return self.background_due
 
     def flush(self, on_done: Callable[[], Any]) -> bool:
-        """Start a flush, which also stores the last applied position, and call `on_done` when it is durable.
+        """Start a flush, which also stores the last applied position, and call `on_done` when it is durable, unless a
+        snapshot has replaced the state by then.
 
         Return False if there is nothing to write, or if a flush is under way.
         """

@@ -145,7 +145,7 @@ def unpack_chunk(data: bytes, tables: Sequence[str]) -> tuple[bytes, int, list[t
 CLEAR_SLOT_STEP = durable_step("snapshot.clear", "a replaced state or an unfinished snapshot is deleted")
 
 MAX_ROWS_CLEARED_PER_COMMIT = 4096
-"""The most rows that one transaction deletes."""
+"""The most rows that one transaction deletes from each table."""
 
 
 def clear_slot(writer: Writer, tables: Sequence[str], slot: int, on_done: Callable[[], Any]) -> None:
@@ -193,7 +193,7 @@ class SnapshotHost(Protocol):
         ...
 
     def drop_state(self) -> bool:
-        """See `RaftCore.drop_state_for_snapshot_space`. Nothing is flushed until `state_dropped`."""
+        """See `RaftCore.drop_state`. Nothing is flushed until `state_dropped`."""
         ...
 
     def state_dropped(self) -> None:
@@ -240,7 +240,7 @@ TARGET_CHUNK_COMMIT_S = 0.25
 """The target duration of the receiver's commit of buffered chunks. If a commit takes `snapshot_retry_s`, the sender
 repeats its chunk."""
 DISK_FULL_RETRY_S = 60.0
-"""A peer whose disk became full during a snapshot tries again after this time. The space may be free again by then."""
+"""For this long after a snapshot has run out of space, the peer demands extra space for the next one."""
 
 
 class SnapshotReceiver:

@@ -156,7 +156,8 @@ class FastFailoverState:
     turn_at: float = INFINITY
     """When this peer asks for pre-votes. A new term, or a message of the leader, cancels that."""
     gives_way_until: float = -INFINITY
-    """The time before which this peer starts no pre-vote of its own, because it has granted one to another peer."""
+    """The time before which this peer does not take its turn (`turn_at`), because it has granted a pre-vote to another
+    peer. Its election timer still runs."""
 
 
 # --- what a leader knows of another peer -----------------------------------------------------------------------------
@@ -202,7 +203,7 @@ class Progress:
     match: int = 0
     send_mode: SendMode = SendMode.PROBE
     probe_sent: SentAppend | None = None
-    """The probe without a reply. Nothing else is sent meanwhile."""
+    """The probe without a reply. No further entries are sent meanwhile."""
     heard: float = float("-inf")
     """When the peer was last heard."""
     moved: float = float("-inf")
@@ -454,7 +455,8 @@ class EntriesWanted(NamedTuple):
 
 
 class ReadDone(NamedTuple):
-    """The answer to a read. With `ready` the state machine may be read now. Otherwise this peer does not lead."""
+    """The answer to a read. With `ready` the state machine may be read now. Otherwise this peer does not lead, has lost
+    its state, or has too many waiting reads."""
 
     token: Any
     ready: bool
@@ -531,7 +533,7 @@ class CoreState:
         self.commit = max(min(hard.commit, self.log.last.index), initial.applied.index)
         self.delivered = self.applied = initial.applied.index
         self.first_stored = initial.base.index + 1
-        """The first entry on disk. If it is at or below the base, the entries between are only on the disk."""
+        """The first entry that can be read from the disk. Those from there up to the base are only on the disk."""
         self.keep_from = 0
         """What the leader said last: another peer needs the log from this entry on; 0 for none."""
         self.durability = Durability(hard, self.log.last)
@@ -626,8 +628,8 @@ class CoreState:
 
     @property
     def may_vote(self) -> bool:
-        """Whether this peer has lost nothing, and its disk works. Its own membership does not count: it may be a voter,
-        and not know it yet."""
+        """Whether this peer is in the mode `VOTER`, its disk works, and it is installing no snapshot. Its own
+        membership does not count: it may be a voter, and not know it yet."""
         return self.mode is VotingMode.VOTER and not self.stalled and not self.slow and self.installing is None
 
     @property
@@ -683,7 +685,7 @@ class CoreState:
 
     @property
     def has_effects(self) -> bool:
-        """Whether there is something for `take_effects`."""
+        """Whether there is something for `take_effects`, apart from a save and committed entries."""
         return bool(
             self.outbox
             or self.reads_done

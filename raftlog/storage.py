@@ -85,8 +85,8 @@ EMPTY_MEMBERSHIP = Membership((), level=FIRST_LEVEL)
 
 
 class CorruptLog(StoreError):
-    """Records in a peer's directories are missing or contradict each other. The text names them. Nothing was
-    changed."""
+    """Records in a peer's directories are missing or contradict each other. The text names them. The transaction that
+    finds this changes nothing."""
 
 
 class HardStateLost(CorruptLog):

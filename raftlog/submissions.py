@@ -22,8 +22,8 @@ def in_batches(
 ) -> Iterator[Sequence[Submitted]]:
     """Divide the waiting operations, in order, into batches that each become one entry.
 
-    `limits` bounds the bytes and the number of operations in a batch. `weight(command)` returns how many operations a
-    command counts as, because one command may do the work of many.
+    `limits` says at how many bytes or operations a batch ends. `weight(command)` returns how many operations a command
+    counts as, because one command may do the work of many.
     """
     first = size = count = 0
     for number, (operation, _) in enumerate(submitted):

@@ -112,7 +112,7 @@ class Addition(NamedTuple):
 
     `address` is the network address in that request. Peers do not connect to it, because the member may have moved
     since. `disk` is the random id of the last disk (data directory) that the group has accepted for this member while
-    it was a learner, or 0 if there was none.
+    it was a learner, 0 if there was none, or `ABANDONED_DISK_ID`.
     """
 
     id: PeerId
@@ -124,8 +124,8 @@ class Addition(NamedTuple):
 class Membership:
     """The members of a group, and the level of the entries that follow in the log.
 
-    The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer if
-    the entry is truncated.
+    The membership comes from the log, not from the settings. It applies as soon as its entry is appended, and no longer
+    if the entry is truncated.
 
     Invariant: the tuples `voters` and `learners` are sorted by id, no id is there twice, and there are at most
     `MAX_VOTERS` voters.
@@ -196,7 +196,7 @@ class VotingMode(IntEnum):
     """Whether a peer may vote. A part of the hard state."""
 
     VOTER = 0
-    """The ordinary mode: nothing keeps the peer from voting and from counting for a majority."""
+    """The ordinary mode: the peer has lost no promises. A learner that has recovered has it too."""
     RECOVERING = 1
     """The peer has lost entries or its whole disk. Until its log reaches `HardState.recover_to`, it does not vote,
     campaign or count for a majority."""
@@ -241,9 +241,9 @@ class InitialState:
     """How often the peer has started, including this start."""
     needs_snapshot: bool = False
     """Whether the peer has lost its state; `applied` is then the base. It keeps its log and still votes, but applies
-    nothing until it has a snapshot. It leads only if no other peer can."""
+    nothing until it has a snapshot. It campaigns late, so that other peers go first."""
     clean: bool = True
-    """Whether the peer's last run ended with a clean shutdown."""
+    """Whether the peer's last run ended with a clean shutdown, or it never ran."""
     repaired: tuple[str, ...] = ()
     """What this start found damaged and how it was repaired, one line for each repair."""
 

@@ -7,7 +7,7 @@ A caller that knows the cluster's certificate authority (`Token.ca`) also checks
 has not expired. Then somebody who has stolen a token's verifier cannot pose as a server. Host names are not checked,
 because peers can change their addresses.
 
-Connections within one machine are not encrypted, unless the token says so (`Token.encrypt`).
+Loopback connections are not encrypted, unless the token says so (`Token.encrypt`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ _UNKNOWN_ISSUER_CODES = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
 
 
 class WrongCertificate(ConnectionError):
-    """The server's certificate has expired, or the caller's certificate authority has not signed it."""
+    """The caller does not accept the server's certificate, for example because it has expired or has the wrong
+    authority. Also raised if the caller's own `Token.ca` cannot be used."""
 
 
 class TlsStream(trio.abc.AsyncResource):
@@ -396,7 +397,8 @@ def _reloading_ca_context(ca: Path | None) -> _ReloadingFiles[ssl.SSLContext]:
 
 def caller_context(ca: Path | None) -> ssl.SSLContext:
     """Return the context for callers that accept only certificates of the authorities in this file, or with None any
-    certificate. Raises `ValueError` if the file cannot be used."""
+    certificate. Raises `ValueError` if the file cannot be used, unless an earlier version of it was loaded: that one
+    then stays in use."""
     return _reloading_ca_context(ca).current()
 
 
@@ -413,7 +415,8 @@ def token_id_from_sni(first_bytes: bytes) -> bytes:
 
 
 def is_same_machine(stream: trio.SocketStream) -> bool:
-    """Return whether the other side is on this machine."""
+    """Return whether the other side has a loopback address. A connection to another address of this machine does not
+    count."""
     address = ip_address(stream.socket.getpeername()[0].partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped
