@@ -225,8 +225,8 @@ class ControllerClient:
 
     Every call has a deadline in seconds; None means forever. A method that sends several requests, such as `history`,
     gives each the whole deadline. At the deadline, a call raises `Unavailable`. A change, such as a join, raises
-    `Maybe` instead, because it may still be carried out. In that case send it again with the same `request` id, ask
-    about it with `request_state`, or `cancel` it. A cancel can raise `Maybe`, too.
+    `Maybe` instead if it may still be carried out. In that case send it again with the same `request` id, ask about it
+    with `request_state`, or `cancel` it. A cancel can raise `Maybe`, too.
     """
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:

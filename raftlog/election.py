@@ -101,11 +101,11 @@ def lost(state: CoreState) -> bool:
 
 
 def has_recent_leader(state: CoreState, now: float) -> bool:
-    """Return whether this peer must refuse its vote because it leads, or has heard a leader a short time ago.
+    """Return whether this peer leads, or has heard a leader a short time ago. A leader without a lease whose process is
+    known to have died does not count (`shardkv.raftlog.failover`).
 
-    That holds even in a greater term, because the leader's lease depends on it. `on_request_vote` makes an exception
-    for a hand-over. A leader does not count here if it has no lease and its process is known to have died
-    (`shardkv.raftlog.failover`).
+    This peer must then refuse its vote even in a greater term, because the leader's lease depends on it. Only a
+    hand-over is exempt.
     """
     heard = now - state.leader_heard < state.config.election_min_s and not state.loss.lost
     return isinstance(state.role, Leader) or heard

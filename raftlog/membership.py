@@ -91,7 +91,7 @@ class DiskIds:
 
     ids: Mapping[PeerId, int]
     """The disk id of each peer. A forming peer knows only its own at first, then those of all members. Empty for a peer
-    that never formed."""
+    that `shardkv up` made, and for a replacement."""
     formed: bool
     """Whether this peer is not forming: it is a voter, or recovers."""
 

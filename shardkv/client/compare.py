@@ -30,7 +30,8 @@ def _steps_of(command: Transact) -> tuple[Step, ...]:
 
 
 def compared_keys(command: KeyCommand) -> list[bytes]:
-    """Return the keys whose values the client can compare itself; [] if a step may change them before their check."""
+    """Return the keys whose values the client can compare itself; [] if a step may change them before their check, or
+    the checked transaction has nested ones."""
     if not isinstance(command, Transact):
         return []
     first = next((step for step in _steps_of(command) if not isinstance(step, GetStep)), None)

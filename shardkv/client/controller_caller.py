@@ -44,7 +44,8 @@ from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, controllers_in, decode_reply, leader_in, reply_array
 
 ADDRESSES_STALE_AFTER_S = 60.0
-"""The age at which the controllers' addresses are stale, so that the next call asks for them again."""
+"""The age at which the controllers' addresses are stale, so that the next call asks for them again. After `choose`,
+`ROUTING_REFRESH_INTERVAL_S` applies instead."""
 ADDRESS_RETRY_INTERVAL_S = 1.0
 """The least time between two requests for the addresses while the controllers do not answer."""
 PEERS_ASKED_PER_CONTROLLER_SEARCH = 3
@@ -284,7 +285,9 @@ class ControllerCaller(GroupCaller):
     async def choose(self, deadline_s: float | None) -> None:
         """Find the newest controllers, unless that was done. Call it before a request that old ones would answer, too.
 
-        Raises `Unavailable` if new ones answer, but have no leader until the deadline."""
+        Raises `Unavailable` if no leader is found by the deadline, but only if a rebuild is known or other peers may
+        name other controllers.
+        """
         # Such a caller has no router that keeps the addresses fresh, so `attempt` must ask for them as often as one
         # would.
         self._old_s = ROUTING_REFRESH_INTERVAL_S

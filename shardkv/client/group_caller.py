@@ -4,10 +4,11 @@
 attempt goes there. If it does not answer, the next attempt goes to the next peer. `GroupCaller.call` makes attempts
 until the deadline.
 
-**Lost frames.** On a bad network a lost request or reply looks like silence. So a small request that may be repeated
-is sent again when its reply is late, while the first one is still waiting. The first reply counts. Earlier replies
-tell when a reply is late (`RttEstimator`). Nothing is sent again while bytes move on a connection that has the request,
-and a page is asked for only once on each connection: it may wait behind others on a slow link.
+**Lost frames.** On a bad network a lost request or reply looks like silence. So a small request that may be repeated is
+sent again when its reply is late, while the first one is still waiting. The first reply counts. Earlier replies tell
+when a reply is late (`RttEstimator`). Nothing is sent again while bytes move on a connection that has the request,
+unless the caller has set `late_s`. A page is asked for only once on each connection: it may wait behind others on a
+slow link.
 
 **The rule**: a group that is slow must not get more work because it is slow. That limits all repeated requests
 (`MAX_RESEND_BUDGET`), and makes the client more patient after each timeout (`MAX_ATTEMPT_TIMEOUT_S`).
@@ -38,7 +39,8 @@ MAX_ATTEMPT_TIMEOUT_S = 8.0
 """After a timeout the next attempt may take twice as long, up to this. If a client repeats requests faster than a
 slow group can commit them, the group stays slow."""
 BACKOFF_RANGE_S = (0.01, 0.2)
-"""The shortest and the longest pause after all peers were asked and none of them leads."""
+"""The first and the longest pause after all peers were asked and none of them leads. The actual pause is random, at
+least half as long."""
 BACKOFF_FACTOR = 1.2
 """How much longer each pause is than the last. So a new leader is found at most a fifth of the election's time
 later."""
@@ -50,7 +52,7 @@ MIN_RESEND_DELAY_S = 0.05
 """No reply is late before this time. A healthy peer may be busy, or wait for its disk, for some tens of
 milliseconds."""
 MAX_RESENT_REQUEST_BYTES = 64 << 10
-"""A larger request is not repeated during an attempt: it may take long only because it is large."""
+"""A request with a larger command is not repeated during an attempt: it may take long only because it is large."""
 MAX_RESEND_BUDGET = 64.0
 """The retry budget: how many late requests may be resent without any reply. Calls that are made together are lost
 together, because they are in one frame. This is enough to repeat the steps of 16 shards four times."""
@@ -69,10 +71,11 @@ _SHARD_MOVE_METHODS = (Method.MOVE, Method.READ_SHARD, Method.READ_LIVE)
 class AttemptOutcome:
     """The outcome of one attempt.
 
-    * `reply`: None if there was no reply, or if the peer does not lead.
+    * `reply`: None if there was no usable reply, or if the peer does not lead, is busy, or cannot tell the outcome.
     * `uncertain`: the request may have taken effect, or may still do so.
     * `timed_out`: the time was used up.
-    * `unreachable`: there was no connection, or it was lost.
+    * `unreachable`: the call failed before its time was used up, for example because the connection was refused or
+      lost.
     * `denied`: the peer did not accept the token.
     """
 
@@ -120,7 +123,7 @@ class RttEstimator:
     @property
     def late_s(self) -> float:
         """The time after which a reply is late: four deviations above the smoothed time, but at least 1.5 times the
-        smoothed time."""
+        smoothed time, and at least `MIN_RESEND_DELAY_S`."""
         if not self.smoothed_s:
             return INITIAL_RESEND_DELAY_S
         return max(self.smoothed_s + max(4 * self.deviation_s, self.smoothed_s / 2), MIN_RESEND_DELAY_S)
@@ -347,7 +350,9 @@ class GroupCaller:
         """Count a cancelled attempt against its peer, because the caller's deadlines may always end before an attempt's
         timeout.
 
-        It does not count if others were answered meanwhile: then it may be this process that is slow."""
+        It does not count within `MIN_RESEND_DELAY_S`, or if others were answered meanwhile: then it may be this process
+        that is slow.
+        """
         if waited_s > MIN_RESEND_DELAY_S and self._replied_at <= began:
             self.given_up += 1
             self._skip_peer(server)
