@@ -233,10 +233,13 @@ def _undo_fields(run: WriteRun, directory: Path, prefix: bytes = b"") -> Row:
     return {"run": str(RunName.of(run)), "undo": undo_command(run, directory, prefix)}
 
 
-def _format_key_count(run: WriteRun, count: int) -> str:
+def _format_change(verb: str, count: int, *, of_one_key: bool) -> str:
     if count == 1:
-        return "1 key"
-    return f"1 key {count:,} times" if run.lowest == run.highest else f"{count:,} keys"
+        return f"{verb} 1 key"
+    if of_one_key:
+        return f"{verb} 1 key {count:,} times"
+    # A run does not know its different keys, and may have overwritten the same few many times.
+    return f"{verb} {count:,} {'values' if verb == 'overwrote' else 'keys'}"
 
 
 def _format_changes(runs: Sequence[WriteRun]) -> str:
@@ -245,13 +248,13 @@ def _format_changes(runs: Sequence[WriteRun]) -> str:
         "overwrote": sum(run.overwritten for run in runs),
         "created": sum(run.created for run in runs),
     }
-    return ", ".join(f"{verb} {count:,} {'key' if count == 1 else 'keys'}" for verb, count in counts.items() if count)
+    of_one_key = min(run.lowest for run in runs) == max(run.highest for run in runs)
+    return ", ".join(_format_change(verb, count, of_one_key=of_one_key) for verb, count in counts.items() if count)
 
 
 def write_run_heading_lines(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
     """Yield the lines that say what a run did, when, and by whom."""
-    counts = {"removed": run.removed, "overwrote": run.overwritten, "created": run.created}
-    did = ", ".join(f"{verb} {_format_key_count(run, count)}" for verb, count in counts.items() if count)
+    did = _format_changes([run])
     ends = (format_key(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
     took = f", until {format_time(run.last_ms)[11:]} ({format_duration(run.last_ms - run.first_ms)})" * (
         run.last_ms > run.first_ms

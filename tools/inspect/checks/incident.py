@@ -30,7 +30,7 @@ class Incident:
 
     The incident lasted at least from `since_ms` to `until_ms`, and happened between `earliest_ms` and `latest_ms`. A
     time that no disk shows is None. `ongoing` means that the disks show no end. `doubt` says what else could explain
-    the evidence, and is empty if the disks prove the incident. `keys` counts the destroyed values, and `undo` is the
+    the evidence, and is empty if the disks prove the incident. `keys` counts the damaged keys, and `undo` is the
     command that saves them. For a fault, `finding` is the kind of the verdict's finding.
     """
 

@@ -45,7 +45,7 @@ from shardkv.tools.inspect.text.formatting import (
 )
 
 MIN_KEYS_FOR_INCIDENT = 100
-"""The smallest number of deleted or overwritten values that counts as an incident."""
+"""The smallest number of different keys, deleted or overwritten, that counts as an incident."""
 ROUTINE_MIN_REPEATS = 4
 """The number of repetitions from which a pattern of writes counts as routine."""
 MIN_STEADY_BURST_MS, MIN_SLOW_STEADY_BURST_MS = 5000, 30_000
@@ -85,6 +85,8 @@ class _Burst:
         self.range = trim_to_separator(commonprefix(bounds) or b"")  # noqa: RUF071  # keys are not paths
         self.run: WriteRun | None = None
         self.first_keys: Counter[str] = Counter()
+        self.destroyed_keys: set[int] = set()
+        """The keys that this burst overwrote or removed, as hashes to save memory. `run` counts a key each time."""
         self.created: Counter[tuple[int, bytes]] = Counter()
         """The number of keys that any client created in this burst's key range, by (time, top prefix)."""
         self.removed: Counter[bytes | None] = Counter()
@@ -134,6 +136,8 @@ class _Burst:
             self.run = self.run or replace(WriteRun.starting_at(write), kind=run.kind, is_batch=run.is_batch)
             self.run.add(write)
             self.first_keys[write.lowest] += 1
+            # The created keys come first.
+            self.destroyed_keys.update(hash(key) for key, _, _ in write.changes[-1][write.created :])
             prefix = _first_key_segment(write.lowest)
             self.removed[prefix if prefix == _first_key_segment(write.highest) else None] += write.removed
         elif write.created and self.kind == "delete":
@@ -189,9 +193,9 @@ class _Burst:
         return _Burst(requests[::-1]) if elsewhere < MIN_KEYS_FOR_INCIDENT else None
 
     def destructive_run(self) -> WriteRun | None:
-        """Return the burst's writes as a run if they look like an accident. Return None if they destroyed few values,
+        """Return the burst's writes as a run if they look like an accident. Return None if they damaged few keys,
         consumed a queue, rewrote the same keys repeatedly, or are a spike in a burst that is itself reported."""
-        if (run := self.run) is None or run.destroyed < MIN_KEYS_FOR_INCIDENT:
+        if (run := self.run) is None or len(self.destroyed_keys) < MIN_KEYS_FOR_INCIDENT:
             return None
         if self.whole and self.whole.destructive_run():  # which includes this spike
             return None
@@ -289,9 +293,9 @@ def mass_write_incidents(
     listings += replay(suspects)
 
     accidents = {suspect: run for suspect in suspects if (run := suspect.destructive_run())}
-    unusual = [run for burst, run in accidents.items() if not _is_routine(burst, run, accidents)]
+    unusual = {burst: run for burst, run in accidents.items() if not _is_routine(burst, run, accidents)}
     unknown = [limit for listing in listings for limit in listing.limits]
-    unknown += listings[-1].commit_limits(unusual)
+    unknown += listings[-1].commit_limits(unusual.values())
     limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(unknown)]
     # Across several prefixes, the keys that were created meanwhile may have nothing to do with the deleted ones.
     large = (burst for burst in suspects if burst.run and burst.run.removed >= MIN_KEYS_FOR_INCIDENT)
@@ -301,7 +305,9 @@ def mass_write_incidents(
         history = command("shardkv inspect history", directory)
         limits.append(f"taken for usual work: {pluralize(usual, 'repeated mass write')}, which `{history}` lists")
     known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
-    return [_make_incident(run, directory, known_ms) for run in unusual], limits
+    return [
+        _make_incident(run, len(burst.destroyed_keys), directory, known_ms) for burst, run in unusual.items()
+    ], limits
 
 
 def _samples_of_steady_deletes(suspects: Sequence[_Burst], activity: WriteActivity) -> dict[_Burst, _Burst]:
@@ -329,13 +335,13 @@ def _batch_bursts_for_replay(suspects: Sequence[_Burst]) -> Iterator[list[_Burst
     )
 
 
-def _make_incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
+def _make_incident(run: WriteRun, key_count: int, directory: Path, known_ms: int) -> Incident:
     prefix = trim_to_separator(run.prefix)
     where = f"all under {quote_bytes(prefix)}" if prefix else f"in {format_noun_with_numbers('group', run.groups)}"
     writer = f"client {run.writer}" if run.client else "writers without a session"
     verb = "deleted" if run.kind == "delete" else "overwrote"
     # Several programs may write with one token and no session, or through one client of the Redis port.
-    title = f"{'One or more clients' if run.is_shared else 'One client'} {verb} {run.destroyed:,} keys"
+    title = f"{'One or more clients' if run.is_shared else 'One client'} {verb} {key_count:,} keys"
     is_whole = known_ms <= run.first_ms - MAX_PAUSE_IN_RUN_MS
     lowest, highest = (quote_bytes(bytes.fromhex(key)) for key in (run.lowest, run.highest))
     return Incident(
@@ -350,6 +356,6 @@ def _make_incident(run: WriteRun, directory: Path, known_ms: int) -> Incident:
         doubt="" if is_whole else "It may have begun earlier: the entries before it are compacted.",
         evidence=(f"{writer} changed keys from {lowest} to {highest}",),
         advice="If that was a mistake, save the old values with the undo command, and give its file to `shardkv load`.",
-        keys=run.destroyed,
+        keys=key_count,
         undo=undo_command(run, directory),
     )

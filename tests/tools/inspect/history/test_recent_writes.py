@@ -149,7 +149,7 @@ def test_a_key_names_the_neighbouring_runs_and_leads_to_the_list(accidents) -> N
     runs = [line.split("  ", 1)[1] for line in lines if " keys: user/" in line or " key: user/" in line]
     assert runs == [
         "delete: removed 10 keys: user/10 to user/19  [this key]",
-        "load: overwrote 10 keys, created 1 key: user/20 to user/2x",
+        "load: overwrote 10 values, created 1 key: user/20 to user/2x",
         "delete: removed 10 keys: user/00 to user/09",
     ]
     assert "last known" in lines[1] and lines[5] == listed_runs(accidents)[0][4]["undo"]
@@ -206,7 +206,18 @@ def test_a_run_in_another_range_is_no_neighbour(tmp_path) -> None:
         await cluster.client().delete_many(USERS, check=True)
 
     shown = text(run_write_scenario(tmp_path, story), USERS[0])
-    assert "overwrote 2 keys: a to z" in shown and "a to b" not in shown
+    assert "overwrote 2 values: a to z" in shown and "a to b" not in shown
+
+
+def test_overwrites_of_the_same_keys_are_not_counted_as_keys(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        client = cluster.client()
+        for number in range(4):
+            await client.put_many(dict.fromkeys(USERS[:8], b"%d" % number), check=True)
+
+    shown = text(run_write_scenario(tmp_path, story), USERS[0])
+    assert "load: overwrote 24 values, created 8 keys" in shown
+    assert ", counting a key each time that it is written" in shown
 
 
 def test_a_key_names_every_run_of_an_accident_and_none_from_long_before(tmp_path) -> None:

@@ -126,6 +126,10 @@ def creations_that_also_update(prefix, updated):
     )
 
 
+def put_both(key, other):
+    return p.Transact((), (p.SetStep(key, b"x"), p.SetStep(other, b"x")))
+
+
 def paced_deletes(form):
     return every(40, 300, lambda n: p.Delete(form % n), LATER + 200)
 
@@ -151,6 +155,12 @@ WRITES = {
     "a load of new keys": ([(LATER, load(range(600, 800)))], None),
     "steady puts": (every(5, 200, lambda n: p.Put(b"user/%04d" % n, b"x")), None),
     "batches of the same keys": (every(20, 8, lambda n: load(range(100))), None),
+    "batches of a new key and a counter": (every(5, 310, lambda n: put_both(b"audit/%d" % n, b"user/count")), None),
+    "an overwrite with a counter": (
+        every(5, 150, lambda n: put_both(b"user/%04d" % n, b"user/0599")),
+        "overwrote 151",
+    ),
+    "a load that is sent twice": (every(20, 2, lambda n: load(range(100))), "overwrote 100"),
     "paced batches": (every(1000, 10, lambda n: load(range(n, 600, 10))), None),
     "a job every minute": (every(60_000, 4, lambda n: load(range(120))), None),
     "an overwrite after loads of new keys": (
