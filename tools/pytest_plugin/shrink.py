@@ -11,6 +11,7 @@ import ast
 import os
 import time
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -108,15 +109,33 @@ def _shrink(
 
 
 def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan) -> str:
-    """Write the shrunk test to a file of its own, replacing any of that name, and return a report line that says how to
-    run it, or why it could not be written."""
+    """Write the shrunk test to a file of its own, and return a report line that says how to run it, or why it could not
+    be written."""
     name = f"{item.originalname}_seed_{seed}"
-    path = file_of(item).with_name(f"{name}.py")
     try:
-        path.write_text("".join(f"{line}\n" for line in _shrunk_test_source(item, name, seed, plan)), encoding="utf-8")
+        source = "".join(f"{line}\n" for line in _shrunk_test_source(item, name, seed, plan)).encode()
     except ValueError as error:
         return f"it is not written as a test: {error}"
+    path = _write_without_replacing(file_of(item).parent, name, source)
     return f"the same as a test: {command('pytest', Path(os.path.relpath(path, item.config.invocation_params.dir)))}"
+
+
+def _write_without_replacing(folder: Path, name: str, source: bytes) -> Path:
+    """Write `source` to NAME.py, or to NAME_2.py and so on if that file has other contents, and return its path.
+
+    The existing file may be a test that the user has edited, or that of another parameter with the same seed.
+    """
+    path = folder / f"{name}.py"
+    numbers = count(2)
+    while True:
+        try:
+            with path.open("xb") as file:
+                file.write(source)
+            return path
+        except FileExistsError:
+            if path.is_file() and path.read_bytes() == source:
+                return path
+        path = folder / f"{name}_{next(numbers)}.py"
 
 
 def _shrunk_test_source(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[str]:

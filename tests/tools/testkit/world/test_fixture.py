@@ -153,6 +153,21 @@ def test_the_smallest_world_that_fails_is_written_as_a_test(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
+def test_a_shrunk_test_replaces_neither_a_users_file_nor_that_of_another_parameter(tmp_path: Path) -> None:
+    edited = tmp_path / "test_fails_seed_2.py"
+    edited.write_text("# edited by hand\n")
+    suite = (
+        "import pytest\n@pytest.mark.parametrize('size', [7, 8])\nasync def test_fails(world, size): assert not size"
+    )
+    for _ in range(2):  # the second run finds its files, and adds none
+        output = run_test_file(tmp_path, suite, "test_suite.py", "--sim-seed", "2", "--shrink")
+        names = re.findall(r"the same as a test: pytest (\S+)", output)
+        assert names == ["test_fails_seed_2_2.py", "test_fails_seed_2_3.py"], output
+    assert "[7]" in (tmp_path / names[0]).read_text() and "[8]" in (tmp_path / names[1]).read_text()
+    assert edited.read_text() == "# edited by hand\n"
+
+
+@pytest.mark.slow
 def test_an_async_test_with_the_wrong_fixture_is_told_so(tmp_path: Path) -> None:
     said = run_test_file(tmp_path, "async def test_x(shardkv_sim):\n    pass\n")
     assert "shardkv_sim has an event loop of its own: write `def test_...`" in said
