@@ -179,8 +179,7 @@ class CrashStateId:
         """Return which version of each unsynced unit survives in this state. `disk` must have been replayed up to
         `cut`.
 
-        Raises `ValueError` if `number` is too large for a "lost", "only" or "short" state. Other kinds accept any
-        number.
+        Raises `ValueError` if there is no state with this `number`. For "mixed" it is a seed, so any number will do.
         """
         units = disk.loss_units()
         if self.kind in ("lost", "only") and not self.number < len(units):
@@ -197,12 +196,16 @@ class CrashStateId:
                 return {unit: 0 for unit in units if unit != kept}
             case "torn":
                 written = disk.units_of_call(recording.steps[self.cut - 1].call)
+                if self.number >= len(written):
+                    raise ValueError(f"{self}: the last call had written only {len(written)} unsynced sectors")
                 return dict(list(written.items())[self.number :])
             case "short":
                 if self.number >= len(between := _intermediate_file_length_states(disk)):
                     raise ValueError(f"{self}: there were only {len(between)} such lengths then")
                 return between[self.number]
             case "every":
+                if self.number >= (count := disk.count(self.number + 1)):
+                    raise ValueError(f"{self}: there were only {count} states then")
                 return disk.combination(self.number)
             case _:
                 rng = Random(f"{seed}/{self.cut}/{self.number}")

@@ -120,6 +120,23 @@ def test_the_seed_decides_the_order_and_names_say_the_state() -> None:
         CrashStateId.parse("12:gone:3")
 
 
+@pytest.mark.parametrize(("kind", "count"), [("lost", 3), ("only", 3), ("torn", 3), ("every", 8)])
+def test_a_number_beyond_the_last_state_is_not_taken_for_another_state(kind: str, count: int) -> None:
+    tape = ManualRecording()
+    file = tape.file("document")
+    tape.write(file, 0, sector("a") * 3)
+    tape.sync(file)
+    tape.sync(ROOT_NODE)
+    tape.write(file, 0, sector("b") * 3)
+    recording, disk = tape.recording(), Disk()
+    for step in recording.steps:
+        disk.apply_step(step)
+    cut = len(recording.steps)
+    assert CrashStateId(cut, kind, count - 1).surviving_versions(disk, recording, 1)
+    with pytest.raises(ValueError, match=f"{cut}:{kind}:{count}: .*only {count} "):
+        CrashStateId(cut, kind, count).surviving_versions(disk, recording, 1)
+
+
 def test_the_moments_at_which_something_is_owed_come_in_the_first_turns() -> None:
     recording = saver()
     cuts = [
