@@ -567,16 +567,20 @@ async def run_replica_with_restarts(
     `make` has made already.
     """
     begun = [trio.current_time()]
+    damage_count = 0
     replica = first or make()
     await run(replica)
     while replica.damage or replica.shrink.is_set():
         if forked := replica.forked():  # it may have seen the fork while it stopped for a shrink
             raise fork_error(forked, replica.damage or "it has stopped to shrink its files")
         if replica.damage:
+            damage_count += 1
             begun = [*begun[-MAX_STATE_REBUILDS:], trio.current_time()]
             if len(begun) > MAX_STATE_REBUILDS and begun[-1] - begun[0] < STATE_REBUILD_WINDOW_S:
+                # The window begins either with the peer's start, or with a damage that counts too.
+                times = min(damage_count, len(begun))
                 raise StoreError(
-                    f"state/ was damaged {MAX_STATE_REBUILDS} times in {STATE_REBUILD_WINDOW_S:.0f} s, now: {replica.damage}"
+                    f"state/ was damaged {times} times in {STATE_REBUILD_WINDOW_S:.0f} s, now: {replica.damage}"
                 )
             replica = make(damage=replica.damage)
         else:

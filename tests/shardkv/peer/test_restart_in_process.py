@@ -60,6 +60,21 @@ async def test_a_state_that_is_damaged_again_and_again_ends_the_peer() -> None:
         await lived(10)
 
 
+async def test_the_error_counts_every_damage_of_a_peer_that_has_run_for_long(autojump_clock) -> None:
+    starts: list[str] = []
+
+    def make(damage: str = "") -> Replica:
+        starts.append(damage)
+        return Replica(10, starts)
+
+    async def run(replica: Replica) -> None:
+        await trio.sleep(3600 if len(starts) == 1 else 1)
+        await replica.run()
+
+    with pytest.raises(StoreError, match="was damaged 4 times in 60 s, now: damage 4"):
+        await run_replica_with_restarts(make, run)  # type: ignore[arg-type]
+
+
 async def test_after_one_that_ends_for_a_shrinking_another_goes_on_and_does_not_ask_for_one_soon() -> None:
     replicas: list[Replica] = []
 
