@@ -112,8 +112,8 @@ MAX_EPOLL_EVENTS = 128
 SERVING_TIME_SLICE_S = 0.002
 """How long the port serves connections before it lets the peer's other tasks run."""
 MAX_MULTI_KEY_COMMANDS_PER_TOKEN, MAX_MULTI_KEY_BYTES_PER_TOKEN = 3, 8 << 20
-"""The most multi-key commands of one token that run at once, and the most bytes of keys in its running and waiting ones
-together."""
+"""The most multi-key commands of one token that run at once, and the most estimated memory, in bytes, for the arguments
+of its running and waiting ones together."""
 TRY_AGAIN_ERROR = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
 STALLED_CLIENT_CHECK_S = 2.0
 """While too many replies are unread, the interval within which a client must read or send something, or risk being

@@ -1,7 +1,7 @@
 """The type that describes a fault for real processes.
 
 A fault is an asynchronous context manager. It causes the harm when it is entered, and undoes it when it is left. Killed
-peers stay down until all faults of the step are over, and are then started again.
+peers that a fault does not restart itself stay down until all faults of the step are over, and are then started again.
 """
 
 from __future__ import annotations

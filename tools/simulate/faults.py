@@ -250,8 +250,8 @@ async def pause_in_heartbeat_round(nemesis: Nemesis, rng: Random, seconds: float
 
 @register_fault("set a wall clock", 1.0)
 async def set_a_wall_clock(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Set the wall clock of a random host permanently wrong, by up to about a year. Safety must not depend on wall
-    clocks."""
+    """Set the wall clock of a random host wrong by up to about a year, and do not set it back. Safety must not depend
+    on wall clocks."""
     name = rng.choice(sorted(nemesis.world.net.hosts))
     nemesis.world.wall_offsets_s[name] = rng.uniform(-3e7, 3e7)
     return True
