@@ -21,7 +21,7 @@ import pytest
 
 from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.pytest_plugin.items import is_simulated
-from shardkv.tools.pytest_plugin.options import option_value, seeds_of, shardkv_prefixed_option_name
+from shardkv.tools.pytest_plugin.options import OPTIONS, option_name, option_value, shardkv_prefixed_option_name
 
 TESTS_PER_TASK = 5
 """The number of tests in one remote task. Tests are batched because starting pytest takes a second."""
@@ -32,6 +32,12 @@ ExecutorAndFutures = tuple[Executor, dict[str, Future[ReportsAndOutput]]]
 """The executor, and the future of each test's task by node id."""
 _REMOTE_RUNS_CONFIG_ATTR = "_shardkv_elsewhere"
 """The attribute of pytest's config object that holds the `ExecutorAndFutures`."""
+_OPTIONS_NOT_FOR_WORKERS = (
+    "--sim-executor",  # a worker runs its tests itself
+    "--sim-reports",  # each worker gets a file of its own
+    "--sim-events",  # workers would write the file at the same time, or on another machine; the summary says so
+)
+"""The only options of the plugin that are not passed on to workers."""
 
 
 # --- where pytest was started
@@ -71,19 +77,18 @@ def _load_executor(name: str) -> Executor:
 
 
 def _worker_options(config: pytest.Config) -> list[str]:
-    """Return the pytest options that give a worker this run's seeds, time limit, crash points, strictness and import
-    names. No other option is passed on."""
-    seeds = seeds_of(config)
-    found = [f"{shardkv_prefixed_option_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
-    if (limit := option_value(config, "--sim-limit")) is not None:
-        found += [f"{shardkv_prefixed_option_name('--sim-limit')}={limit:g}"]
-    if (crash := option_value(config, "--sim-crash")) is not None:
-        found += [f"{shardkv_prefixed_option_name('--sim-crash')}={crash}"]
-    if (points := option_value(config, "--sim-points")) is not None:
-        found += [f"{shardkv_prefixed_option_name('--sim-points')}={points}"]
-    if option_value(config, "--sim-strict"):
-        found += [shardkv_prefixed_option_name("--sim-strict")]
-    return [*found, *child_options_for_old_imports("-p")]
+    """Return the command-line options that give a worker this run's import names, and its values of the plugin's
+    options. The options of pytest itself are not passed on."""
+    words = []
+    for option, attributes in OPTIONS.items():
+        value = option_value(config, option)
+        if option in _OPTIONS_NOT_FOR_WORKERS or value == attributes.get("default"):
+            continue
+        name = shardkv_prefixed_option_name(option)
+        if isinstance(value, range):
+            value = f"{value[0]}-{value[-1]}"
+        words.append(name if value is True else f"{name}={value}")
+    return [*words, *child_options_for_old_imports("-p")]
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -117,6 +122,14 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         task.cancel()
     if executor is not None:
         executor.shutdown()
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Say so if `--sim-events` was given together with `--sim-executor`, whose workers do not get it."""
+    config = terminalreporter.config
+    if option_value(config, "--sim-executor") is not None and option_value(config, "--sim-events"):
+        events, executor = option_name(config, "--sim-events"), option_name(config, "--sim-executor")
+        terminalreporter.write_line(f"shardkv: {events} was not applied; to get the file, run without {executor}")
 
 
 # --- the worker
