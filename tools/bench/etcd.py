@@ -255,6 +255,7 @@ class EtcdSystem:
 
     name = "etcd"
     operations: Sequence[str] = tuple(GET_SHARE_BY_OPERATION)
+    key_distributions: Sequence[str] = ("uniform", "zipf")
     promise = "as shardkv: a put is on the disks of a majority before it is acknowledged, and gets are linearizable"
 
     def __init__(self, folder: Path, members: list[Member], load: Path | None) -> None:

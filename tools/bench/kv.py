@@ -145,10 +145,10 @@ def measurement_warnings(results: Sequence[dict[str, Any]]) -> list[str]:
 
 def _is_comparable(point: LoadPoint, other: System) -> bool:
     """Return whether `point` can also be run on the system `other`. That rules out shardkv's own options (several
-    groups, leases, the Python client, connection counts), and operations that `other` lacks."""
+    groups, leases, the Python client, connection counts), and operations and key distributions that `other` lacks."""
     workload = point.workload
     ours_only = point.cluster != (1, False) or workload.driver != "wire" or workload.connections != 1
-    return not ours_only and workload.operation in other.operations
+    return not ours_only and workload.operation in other.operations and workload.choice in other.key_distributions
 
 
 def _results_with_throughput_ratio(entries: list[PointSamples], other: System | None) -> list[dict[str, Any]]:

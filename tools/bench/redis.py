@@ -69,6 +69,7 @@ class RedisSystem:
     name = "redis"
     interface = "redis-benchmark"
     operations: Sequence[str] = ("put", "get")
+    key_distributions: Sequence[str] = ("uniform",)  # redis-benchmark has no other
     promise = (
         "a put is on the disk of one server before it is acknowledged. There is no second copy: while the server is down "
         "nobody answers, and what its disk loses is lost"
@@ -109,7 +110,7 @@ class RedisSystem:
 
     async def measure(self, workload: Workload, warm_up_s: float, measure_s: float, seed: int) -> Sample:
         """See `System.measure`. redis-benchmark takes a number of requests rather than a time, so that number is
-        estimated from the warm-up's speed. It draws keys uniformly, whatever `seed` and `workload.choice` say."""
+        estimated from the warm-up's speed. It ignores `seed`."""
         warm, took, _ = await self._run(workload, CALIBRATION_REQUESTS)
         warm, took, _ = await self._run(workload, max(CALIBRATION_REQUESTS, int(warm.total / took * warm_up_s)))
         before = usages({"redis": self._process.pid})

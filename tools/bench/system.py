@@ -94,6 +94,8 @@ class System(Protocol):
     """A sentence for the report that states the system's durability and consistency guarantees."""
     operations: Sequence[str]
     """The kinds of load that it can be put under, as in `workload.GET_SHARE_BY_OPERATION`."""
+    key_distributions: Sequence[str]
+    """The values of `Workload.choice` that its load generator can draw keys by."""
 
     @property
     def interface(self) -> str:
@@ -148,6 +150,7 @@ class OurSystem:
     """A running shardkv cluster, as a `System` to benchmark. `our_system` creates it."""
 
     operations: Sequence[str] = tuple(GET_SHARE_BY_OPERATION)
+    key_distributions: Sequence[str] = ("uniform", "zipf")
     promise = "a put is on the disks of a majority before it is acknowledged, and gets are linearizable"
 
     def __init__(self, cluster: LocalCluster, rpc: RpcClient, name: str, generators: int) -> None:

@@ -16,13 +16,14 @@ from shardkv.tools.bench import redis
 from shardkv.tools.bench.etcd import (
     RESULT_LINE_PREFIX,
     BadOutput,
+    EtcdSystem,
     fsync_count_in_metrics,
     lua_script,
     put_transaction_bodies,
     read_output,
     workload_json_for_go_generator,
 )
-from shardkv.tools.bench.kv import measurement_warnings
+from shardkv.tools.bench.kv import _is_comparable, measurement_warnings
 from shardkv.tools.bench.report import (
     Histogram,
     file_system_type_from_mounts,
@@ -260,6 +261,13 @@ Cumulative distribution of latencies:
 0.000% <= 0.103 milliseconds (cumulative count 0)
 100.000% <= 9.103 milliseconds (cumulative count 4)
 """
+
+
+def test_zipf_keys_are_compared_with_etcd_but_not_with_redis_whose_benchmark_cannot_draw_them() -> None:
+    uniform, zipf = LoadPoint(Workload("put")), LoadPoint(Workload("put", choice="zipf"))
+    assert _is_comparable(uniform, redis.RedisSystem)
+    assert not _is_comparable(zipf, redis.RedisSystem)
+    assert _is_comparable(zipf, EtcdSystem)
 
 
 def test_what_redis_benchmark_prints_is_read() -> None:
