@@ -36,8 +36,8 @@ def unproxied_controller_client(arena: Arena) -> ControllerClient:
 
 
 async def move_random_shard(arena: Arena, rng: Random) -> str:
-    """Move a shard to another group, and wait until that is done. Raises `FaultSkipped` if there is only one group, and
-    `NotConverged` if it takes too long."""
+    """Move a shard to another group, and wait until that is done. Raises `FaultSkipped` if there is only one group,
+    `Refused` if the controllers refuse the move, and `NotConverged` if it takes too long."""
     client = unproxied_controller_client(arena)
     try:
         config = await client.query(deadline_s=CONFIG_CHANGE_LIMIT_S)
@@ -47,17 +47,23 @@ async def move_random_shard(arena: Arena, rng: Random) -> str:
             raise FaultSkipped("there is one group only")
         target = rng.choice(others)
         await client.move(shard, target, deadline_s=CONFIG_CHANGE_LIMIT_S)
-    except Refused as refused:
-        return f"refused: {refused}"  # another change was first
     except (Maybe, Unavailable) as error:
         raise NotConverged(f"a move was not done in {CONFIG_CHANGE_LIMIT_S:.0f} s: {error}") from error
     return f"shard {shard} to group {target}"
 
 
+async def _try_to_move_random_shard(arena: Arena, rng: Random) -> str:
+    """Call `move_random_shard`, and describe a refusal instead of raising it."""
+    try:
+        return await move_random_shard(arena, rng)
+    except Refused as refused:
+        return f"refused: {refused}"  # another change was first
+
+
 @asynccontextmanager
 async def move(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Move a few shards, one after another."""
-    yield "; ".join([await move_random_shard(arena, rng) for _ in range(rng.randint(1, 3))])
+    yield "; ".join([await _try_to_move_random_shard(arena, rng) for _ in range(rng.randint(1, 3))])
 
 
 @asynccontextmanager
@@ -95,7 +101,7 @@ async def kill_controllers_during_move(arena: Arena, rng: Random) -> AsyncIterat
     groups = [name for name in arena.names() if name not in names]
     slowness = rng.uniform(0.1, 0.15)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(move_random_shard, arena, rng)
+        nursery.start_soon(_try_to_move_random_shard, arena, rng)
         arena.proxy.set_all(links_between(names, groups), Conditions(delay_s=(slowness, 2 * slowness)))
         try:
             victims = await _kill_controllers(arena, rng, names)

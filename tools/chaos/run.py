@@ -16,7 +16,7 @@ from random import Random
 
 import trio
 
-from shardkv.errors import flatten_exception_group
+from shardkv.errors import Refused, flatten_exception_group
 from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
 from shardkv.tools.chaos.fault import ChaosFault, FaultKind
@@ -135,6 +135,8 @@ class _ChaosRun:
                 await move_random_shard(self.arena, rng)
             except FaultSkipped:
                 continue  # only one group is in the configuration at the moment
+            except Refused:
+                continue  # another change was first, so no shard has moved
             self.outcome.moves += 1
 
     def record_finding_times(self, from_s: float) -> None:
