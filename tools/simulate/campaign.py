@@ -94,8 +94,8 @@ def campaign(
             for outcome in sorted((future.result() for future in done), key=lambda found: found.seed):
                 report.add(outcome)
                 on_outcome(outcome)
-                # A remainder of 1 includes the first seed, so that even a short campaign checks determinism.
-                if compare_every and report.seeds % compare_every == 1:
+                # The first seed is among those compared, so that even a short campaign checks determinism.
+                if compare_every and (report.seeds - 1) % compare_every == 0:
                     _compare_traces(outcome, report)
         wait([future for future in running if not future.cancel()])
     report.failures.sort(key=lambda outcome: outcome.seed)

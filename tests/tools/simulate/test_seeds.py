@@ -187,6 +187,16 @@ def test_seeds_play_the_same_on_two_workers_of_dask() -> None:
     assert {outcome.seed: outcome.trace for outcome in told} == {seed: run_seed(seed).trace for seed in range(4)}
 
 
+@pytest.mark.parametrize(("compare_every", "compared"), [(0, 0), (1, 5), (2, 3), (100, 1)])
+def test_a_campaign_compares_its_first_seed_and_then_every_nth(monkeypatch, compare_every, compared) -> None:
+    module = "shardkv.tools.simulate.campaign"
+    monkeypatch.setattr(f"{module}.run_seed", lambda seed, invariants: SeedOutcome(seed))
+    monkeypatch.setattr(f"{module}.trace_hash_from_subprocess", lambda seed, hash_seed: "another trace")
+    with ThreadPoolExecutor(1) as executor:
+        report = campaign(iter(range(5)), executor=executor, compare_every=compare_every)
+    assert report.compared == len(report.differing) == compared
+
+
 def test_an_endless_campaign_stops_at_its_time() -> None:
     assert campaign(itertools.count(0), until=0.0).seeds == 0
 
