@@ -87,7 +87,7 @@ SPACE_POLL_S = 0.1
 
 
 class _Job(NamedTuple):
-    """One write transaction. Only the commit times of `short` jobs are used to measure the speed of the disk."""
+    """One write transaction. It is `short` if it came from `submit_inline`."""
 
     work: Callable[[WriteTxn], Any]
     on_done: Callable[[Any], Any]
@@ -137,7 +137,7 @@ class ThreadWriter:
         """Whether the event loop waits for `_ended`, and then reports what is done."""
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.commit_s = 0.0
-        """How long the last short commits took on average, in seconds."""
+        """How long the last short commits took on average, in seconds. Without `stall_s`, all commits count."""
         self._thread_only_s = INLINE_COMMIT_BACKOFF_S
         self._thread_only_until = 0.0
         self.before_commit: Callable[[], Any] = lambda: None
@@ -241,7 +241,9 @@ class ThreadWriter:
                 begun += self._wait_for_space(self._reserve, txn)
             job.step.commit.reach()
         job.step.done.reach()
-        if job.short:
+        # A long job must not make a fast disk look slow, since that would end the commits on the event loop's thread.
+        # Without `stall_s` there are no such commits, and `commit_s` is only reported, as in a kvsrv's status.
+        if job.short or self._stall_s is None:
             self._record_commit_time(perf_counter() - begun)
         return result
 

@@ -199,7 +199,7 @@ class BriefStatus(PeerInfo, ReplicaStatus, HostStatus):
     map_used_bytes: int
     """The size of state/."""
     commit_s: float
-    """How long the last short commits of log/ took on average. Always 0 for a kvsrv."""
+    """How long the last short commits of log/ took on average. For a kvsrv, the last commits of state/."""
     port: PortStatus
     no_space: bool
 

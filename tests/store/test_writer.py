@@ -296,6 +296,15 @@ async def test_a_long_job_says_nothing_of_the_disk(monkeypatch: pytest.MonkeyPat
     writer.close()
 
 
+async def test_a_writer_that_never_commits_on_the_loop_times_every_job() -> None:
+    """A kvsrv has such a writer, and reports `commit_s` in its status."""
+    writer, _, _ = made()
+    writer.submit(put(1), lambda _: None)
+    await writer.drain()
+    assert writer.commit_s > 0
+    writer.close()
+
+
 async def test_what_is_ready_to_leave_leaves_before_the_loop_stops() -> None:
     writer, engine, _ = await here()
     seen: list[list[bytes]] = []
