@@ -117,7 +117,7 @@ LONG = {
     "stable-over-a-truncation": ("-e 1 -w 1 -f 1 --only slow --safety-only", CORE_CHECK),
     "commit-an-older-term": ("-e 1 -w 1 --single-entries", CORE_CHECK),
     "truncate-without-a-conflict": ("-w 2 -f 1 --only late --voters 4 --safety-only", OLD_COPY),
-    "half-is-a-quorum": ("-e 1 -w 1 --voters 2 --safety-only", "a committed entry is changed"),
+    "half-is-a-quorum": ("-e 1 -w 1 --voters 2 --safety-only", NO_MAJORITY),
     "read-without-a-round": ("-e 1 -r 1", CORE_CHECK),
     "read-before-the-noop": ("-e 1 -r 1", CORE_CHECK),
     "read-before-it-is-applied": ("-w 1 -r 1 -f 1 --only slow", CORE_CHECK),
