@@ -114,9 +114,9 @@ def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan) -> str:
     name = f"{item.originalname}_seed_{seed}"
     try:
         source = "".join(f"{line}\n" for line in _shrunk_test_source(item, name, seed, plan)).encode()
-    except ValueError as error:
+        path = _write_without_replacing(file_of(item).parent, name, source)
+    except (ValueError, OSError) as error:
         return f"it is not written as a test: {error}"
-    path = _write_without_replacing(file_of(item).parent, name, source)
     return f"the same as a test: {command('pytest', Path(os.path.relpath(path, item.config.invocation_params.dir)))}"
 
 

@@ -168,6 +168,13 @@ def test_a_shrunk_test_replaces_neither_a_users_file_nor_that_of_another_paramet
 
 
 @pytest.mark.slow
+def test_a_shrunk_test_that_cannot_be_written_is_a_line_of_the_report(tmp_path: Path) -> None:
+    # Root may write into a read-only folder, but no file name may be this long.
+    output = run_test_file(tmp_path, f"async def test_{'x' * 250}(world): assert False", "--shrink")
+    assert re.search(r"it is not written as a test: .*File name too long", output) and "1 failed" in output, output
+
+
+@pytest.mark.slow
 def test_an_async_test_with_the_wrong_fixture_is_told_so(tmp_path: Path) -> None:
     said = run_test_file(tmp_path, "async def test_x(shardkv_sim):\n    pass\n")
     assert "shardkv_sim has an event loop of its own: write `def test_...`" in said
