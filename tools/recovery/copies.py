@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
@@ -27,14 +27,16 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import PeerStateShardRows, ReadOnlyShardRows, checked_rows
 from shardkv.tools.backup.spool import BackupSortedByShard
-from shardkv.tools.common.failure import EXIT_USAGE, fail
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail
 from shardkv.tools.common.recovery_text import backup_source_name, surviving_peer_source_name
 from shardkv.tools.inspect.cluster.discovery import discover_peers
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.cluster.reader_client import ReaderKilled, Unreadable, ask
 from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
 from shardkv.tools.inspect.disk.peer_directory import PeerView, open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.wire.shard_copy import counter_base_of_config
+
+REPAIR_ADVICE = "`shardkv inspect repair` may make a copy that can be used"
 
 
 class ShardCopy(NamedTuple):
@@ -188,6 +190,7 @@ def newer_copy_warnings(
 def _open_directory_source(
     stack: ExitStack, path: Path, cluster: ClusterBeingRecovered, wall_ms: Callable[[], int]
 ) -> RecoverySource:
+    _read_in_other_process(path, cluster.shards)
     peer = stack.enter_context(open_peer(path))
     if peer.stamp.cluster != cluster.id:
         fail(f"{path} is a directory of another cluster", EXIT_USAGE)
@@ -196,11 +199,31 @@ def _open_directory_source(
     if peer.running:
         fail(f"{peer.name} still runs on {path}: stop it first", EXIT_USAGE)
     try:
-        return source_from_surviving_peer(
+        source = source_from_surviving_peer(
             stack, peer.stamp.gid, peer.stamp.peer, stack.enter_context(peer.view(cluster.shards)), wall_ms
         )
     except StoreError as error:
-        raise StoreError(f"{path}: {error}; `shardkv inspect repair` may make a copy that can be used") from error
+        raise StoreError(f"{path}: {error}; {REPAIR_ADVICE}") from error
+
+    def keys(wanted: Collection[int]) -> ReadOnlyShardRows:
+        _read_in_other_process(path, cluster.shards, wanted)
+        return source.keys(wanted)
+
+    return replace(source, keys=keys)
+
+
+def _read_in_other_process(path: Path, shards: int, wanted: Collection[int] = ()) -> None:
+    """Have a reader apply a survivor's log and read the keys of the `wanted` shards. Raises `StoreError` if damage
+    kills that reader, as it would kill this process.
+
+    A check of all pages would also refuse the many survivors whose damage lies where the recovery does not read.
+    """
+    try:
+        list(ask("counts", path, shards=shards, read_keys_of=list(wanted)))
+    except Unreadable as error:
+        # Any other error is either the reader's own, or this process meets it too and says more about it.
+        if isinstance(error, ReaderKilled) and error.exit_code == EXIT_NEGATIVE:
+            raise StoreError(f"{error.message}; {REPAIR_ADVICE}") from error
 
 
 def _open_backup_source(

@@ -58,6 +58,10 @@ class Unreadable(Failure):
         self.why = why
 
 
+class ReaderKilled(Unreadable):
+    """A signal has ended the reader. The exit code is 1 if the disk's contents have caused that."""
+
+
 def is_address(place: str | Path) -> bool:
     """Return whether `place` is the HOST:PORT of a running peer. An existing path of that name takes precedence."""
     return _HOST_PORT_PATTERN.fullmatch(str(place)) is not None and not Path(place).exists()
@@ -116,7 +120,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
                 writer_lock_file_status(Path(place, kind)) for kind in _DATABASE_FOLDERS
             ):
                 raise Unreadable(place, PeerStarted(Path(place)).message, EXIT_UNREACHABLE)
-        raise Unreadable(places[0], *explain_signal(-code))
+        raise ReaderKilled(places[0], *explain_signal(-code))
     # A process that fails cleanly writes an "error" line, which was raised above. So this is a crash, and the last line
     # of its traceback says why. Exempting UNREACHABLE is only defensive: it always comes with such a line.
     if code not in (0, EXIT_UNREACHABLE) or not line_is_whole:

@@ -8,7 +8,7 @@ checks that they belong to one peer, and gives consistent views of them.
 A running peer is read through LMDB's table of readers. Of a stopped one no byte changes: see `stopped_peer_guard`.
 
 `inspect` opens peers only in a separate reader process, whose death does no harm: see `verbs`. `shardkv recover` and
-the migration open them in their own process.
+the migration open them in their own process, after a reader has survived them.
 """
 
 from __future__ import annotations

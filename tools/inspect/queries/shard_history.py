@@ -7,7 +7,7 @@ or with a stored state. It ends when the shard is deleted, at a gap in the histo
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from zlib import crc32
 
@@ -15,6 +15,7 @@ from shardkv.machine import versioned
 from shardkv.machine.shards import ShardRecord, State, arrival_config_num, shard_key_prefix
 from shardkv.raftlog.types import Entry
 from shardkv.store.records import prefix_stop
+from shardkv.tools.backup.source import PeerStateShardRows, checked_rows
 from shardkv.tools.inspect.disk.entry_json import decoded_operation
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import open_peer
@@ -106,17 +107,23 @@ def _history_segments(directory: Path, shards: int | None, only: set[int] | None
         yield {"damage": past.limits if past.damaged else []}
 
 
-def shard_change_counts(directory: Path, shards: int) -> Row:
+def shard_change_counts(directory: Path, shards: int, read_keys_of: Sequence[int] = ()) -> Row:
     """Return {changes}: [shard, number of changes] for each shard that this peer has a complete copy of, so that a
     recovery could use it.
 
-    The peer's whole log is applied first. Raises `StoreError`.
+    The peer's whole log is applied first. The keys of the shards `read_keys_of` are read as a recovery reads them, to
+    see whether that kills the process. Raises `StoreError` and `CodecError`.
     """
     with (
         open_peer(directory) as peer,
         peer.view(shards) as view,
         open_overlay_replayer(view, to_the_end=True) as player,
     ):
+        keys = PeerStateShardRows(view.machine, player.view, lambda: 0)
+        for shard in read_keys_of:
+            for _ in checked_rows(keys, shard, shards):
+                pass
+            keys.summary(shard)
         records = enumerate(view.machine.records(player.view, slice(None)))
         return {
             "changes": [[shard, record.changes] for shard, record in records if record.state in _COMPLETE_SHARD_STATES]
