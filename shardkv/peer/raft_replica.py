@@ -80,7 +80,8 @@ def create_peer_directory(
     * By default the peer can vote at once. This is only safe if the whole group is created together, and only once.
     * With `forming`, the peer can vote when the others have agreed (`shardkv.raftlog.membership`).
     * With `recover_to`, the peer replaces one whose disk is lost. Its group has accepted it at this position.
-    * With `log_first`, a crash leaves no database or a peer that starts, and then makes its state/.
+    * With `log_first`, log/ is created before state/. A crash then leaves either no database, or a peer that can start
+      and make its own state/.
 
     Raises `CannotOpen` if the peer exists.
     """
@@ -179,8 +180,8 @@ class RaftReplica(Replica):
 
         It reads no table of the state machine: only `host` can respond to damage there by starting a new replica.
 
-        `damage` is what the last replica of this process found wrong with state/. The files are not shrunk before the
-        time `shrink_from`.
+        `damage` is what the last replica of this process found wrong with state/. This replica does not restart to
+        shrink its files before the time `shrink_from`.
         """
         super().__init__(settings, machine, on_event)
         self._shrink_from = shrink_from

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.faults import Plan
 
 SHRINK_TIME_LIMIT_S = 60.0
-"""The time limit for the search for a smaller failing world."""
+"""The time after which the search for a smaller failing world starts no further run."""
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -54,11 +54,12 @@ class Incident:
 
 
 def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
-    """Return the incidents sorted worst first: by kind, then ongoing before ended, then by number of keys or by
-    duration.
+    """Return the incidents sorted worst first: by the rank of their kind, then ongoing before ended, then by number of
+    keys or by duration.
 
-    Among outages, two criteria come right after the kind. Those of shard groups come first, since clients rarely notice
-    an outage of the controllers. Then proven outages come before doubtful ones.
+    Among outages, which share their rank with "not-served" and "no-space", two criteria come right after the rank.
+    Those of shard groups come first, since clients rarely notice an outage of the controllers. Then proven outages come
+    before doubtful ones.
     """
 
     def rank(one: Incident) -> tuple[int, bool, bool, bool, int]:

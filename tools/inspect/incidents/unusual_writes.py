@@ -60,7 +60,7 @@ MAX_BURST_REPLAYS = 4
 """The maximum number of replays for one list of suspect bursts. Each replay must first restore an old state, so bursts
 that are close in time share one."""
 DELETE_SAMPLE_KEYS = 200
-"""The sample of a burst of steady deletes has this many keys."""
+"""The sample of a burst of steady deletes grows until it has this many keys and spans about `MIN_STEADY_BURST_MS`."""
 
 
 def _first_key_segment(key_hex: str) -> bytes:

@@ -53,7 +53,7 @@ from shardkv.tools.testkit.powercut.disk import (
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 
 CHECK_TIMEOUT_S = 60.0
-"""The timeout for checking one state. A check that takes longer counts as a failure."""
+"""The timeout for an external command that checks one state. A check that takes longer counts as a failure."""
 
 
 @dataclass(frozen=True, slots=True)
