@@ -313,6 +313,7 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
               shardkv peer replace server-1-2 --dir three
     --json: name, done, recover_to [term, index].
     """
+    preload_peer_modules()
 
     async def work(cluster: Any) -> Any:
         from shardkv.tools.cluster.procedures.replacement import replace_peer

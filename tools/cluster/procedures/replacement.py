@@ -66,12 +66,13 @@ OUTCOME_UNKNOWN_MESSAGE = "the group may still give up the old disk: see `shardk
 
 
 async def replace_peer(
-    cluster: LocalCluster, name: str, limit_s: float = REPLACE_TIMEOUT_S, *, fork: bool = False
+    cluster: LocalCluster, name: str, limit_s: float = REPLACE_TIMEOUT_S, *, keep_exit_code: bool = False
 ) -> LogId:
     """Replace the disk of a peer that does not run. Returns the position up to which the peer must recover.
 
-    For a cluster of `shardkv init`, the folder only needs the settings file of this peer. `fork` is as in
-    `LocalCluster.start`. Raises `ClusterError`, which says why it was not possible, and `SettingsError`.
+    For a cluster of `shardkv init`, the folder only needs the settings file of this peer. In a cluster of
+    `shardkv up`, the fork server starts the peer, and `keep_exit_code` is the option `wait` of `PeerProcess.start`.
+    Raises `ClusterError`, which says why it was not possible, and `SettingsError`.
     """
     if not cluster.folder.is_dir():
         raise WrongCall(f"{cluster.folder}: there is no such folder: name the one with the settings of {name} (--dir)")
@@ -105,7 +106,7 @@ async def replace_peer(
             _create_new_disk(cluster, read_manifest(cluster.folder), settings, at)
             fate = f"{name} has its new disk: `shardkv status` shows whether it runs"
             if local:
-                cluster.start_one(name, UpReport(), fork=fork, wait=fork)
+                cluster.start_one(name, UpReport(), fork=True, wait=keep_exit_code)
         if local:
             await cluster.process(name).wait_event("listening", limit_s)
         else:

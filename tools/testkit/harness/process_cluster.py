@@ -300,7 +300,7 @@ class ProcessCluster(Cluster):
 
     async def _replace(self, name: str, limit_s: float) -> None:
         async with self._starting(name):
-            await replace_peer(self._local, name, limit_s, fork=True)
+            await replace_peer(self._local, name, limit_s, keep_exit_code=True)
 
     @asynccontextmanager
     async def _starting(self, name: str) -> AsyncIterator[None]:
