@@ -21,7 +21,13 @@ import pytest
 
 from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.pytest_plugin.items import is_simulated
-from shardkv.tools.pytest_plugin.options import OPTIONS, option_name, option_value, shardkv_prefixed_option_name
+from shardkv.tools.pytest_plugin.options import (
+    OPTIONS,
+    SECOND_RUN_VARIABLE,
+    option_name,
+    option_value,
+    shardkv_prefixed_option_name,
+)
 
 TESTS_PER_TASK = 5
 """The number of tests in one remote task. Tests are batched because starting pytest takes a second."""
@@ -50,6 +56,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     config = session.config
     if (name := option_value(config, "--sim-executor")) is None or config.option.collectonly:
         return
+    if option_value(config, "--sim-reports") or SECOND_RUN_VARIABLE in os.environ:
+        return  # a child process that has found the option in the project's `addopts` runs its tests itself
     tests = [item.nodeid for item in session.items if is_simulated(item)]
     if not tests:
         return

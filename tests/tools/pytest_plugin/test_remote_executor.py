@@ -27,3 +27,26 @@ def test_workers_compare_and_shrink_and_the_summary_says_that_they_write_no_even
     assert (tmp_path / "test_fails_seed_1.py").exists()
     assert "--sim-events was not applied" in output
     assert not (tmp_path / "events").exists()
+
+
+COUNTED = """
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+with Path("runs").open("a") as runs:
+    runs.write("x")
+assert len(Path("runs").read_text()) <= 3, "this ends an endless chain of processes"
+
+async def test_passes(world):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_child_processes_start_no_further_ones_if_the_options_are_in_the_ini_file(tmp_path):
+    (tmp_path / "pytest.ini").write_text(
+        "[pytest]\naddopts = --sim-twice --sim-executor test_suite:ThreadPoolExecutor\n"
+    )
+    output = run_test_file(tmp_path, COUNTED)
+    assert "1 passed" in output, output
+    assert (tmp_path / "runs").read_text() == "xxx"  # pytest itself, the worker, and the worker's second run
