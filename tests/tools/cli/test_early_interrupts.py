@@ -84,3 +84,15 @@ def test_the_fork_server_quietly_drops_the_start_of_a_caller_that_was_killed(cap
     finally:
         server.close()
     assert capfd.readouterr().err == ""
+
+
+def test_the_fork_server_starts_a_program_for_a_caller_that_may_not_search_its_directory(tmp_path: Path) -> None:
+    program = (
+        "import os; from shardkv.tools.cluster.fork_server import *; os.chmod('.', 0); "
+        "print('exit code', fork_server().start(StartRequest(PEER_MODULES), 1, 2).read().decode())"
+    )
+    unprivileged = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
+    command = [*unprivileged, sys.executable, "-P", "-c", program]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    tmp_path.chmod(0o700)
+    assert done.stdout == "exit code 2\n" and done.stderr.startswith("usage: "), done.stderr
