@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 DEFAULT_VIRTUAL_LIMIT_S = 3600.0
 """How long a simulated test may take by default, in virtual seconds."""
 PYTEST_OPTION_GROUP = ("shardkv", "simulated tests (shardkv)")
-SECOND_RUN_VARIABLE = "PYTEST_SHARDKV_SECOND_RUN"
-"""The environment variable that marks the process in which `--sim-twice` plays a test again. That process reads the
-project's `addopts` too, and must not start yet another one."""
+CHILD_KIND_VARIABLE = "PYTEST_SHARDKV_CHILD"
+"""The environment variable that marks a pytest which the plugin has started: "worker" for `--sim-executor`, or "rerun"
+for `--sim-twice`. Such a child reads the project's `addopts` too, and must not start children without end."""
 
 
 def parse_seed_range(text: str) -> range:

@@ -22,8 +22,8 @@ import pytest
 from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.pytest_plugin.items import is_simulated
 from shardkv.tools.pytest_plugin.options import (
+    CHILD_KIND_VARIABLE,
     OPTIONS,
-    SECOND_RUN_VARIABLE,
     option_name,
     option_value,
     shardkv_prefixed_option_name,
@@ -56,7 +56,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     config = session.config
     if (name := option_value(config, "--sim-executor")) is None or config.option.collectonly:
         return
-    if option_value(config, "--sim-reports") or SECOND_RUN_VARIABLE in os.environ:
+    if CHILD_KIND_VARIABLE in os.environ:
         return  # a child process that has found the option in the project's `addopts` runs its tests itself
     tests = [item.nodeid for item in session.items if is_simulated(item)]
     if not tests:
@@ -137,7 +137,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     config = terminalreporter.config
     if option_value(config, "--sim-executor") is not None and option_value(config, "--sim-events"):
         events, executor = option_name(config, "--sim-events"), option_name(config, "--sim-executor")
-        terminalreporter.write_line(f"shardkv: {events} was not applied; to get the file, run without {executor}")
+        terminalreporter.write_line(f"shardkv: {events} is not passed on to the workers of {executor}")
 
 
 # --- the worker
@@ -156,10 +156,11 @@ def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> R
             f"--rootdir={directory}",
             f"{shardkv_prefixed_option_name('--sim-reports')}={file}",
         ]
+        env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *own, *options, *tests],
             cwd=directory,
-            env={name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")},
+            env={**env, CHILD_KIND_VARIABLE: "worker"},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.pytest_plugin.items import is_plugin_fixture, repro_argv, state_if_any, state_of, uses_fixture
-from shardkv.tools.pytest_plugin.options import SECOND_RUN_VARIABLE, option_value, shardkv_prefixed_option_name
+from shardkv.tools.pytest_plugin.options import CHILD_KIND_VARIABLE, option_value, shardkv_prefixed_option_name
 from shardkv.tools.pytest_plugin.real_and_sim import REMARKS_REPORT_ATTR
 
 if TYPE_CHECKING:
@@ -235,7 +235,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     try:
         if file:
             _write_events(Path(file), item.name, world, events)
-        if twice and outcome.excinfo is None and SECOND_RUN_VARIABLE not in os.environ:
+        if twice and outcome.excinfo is None and os.environ.get(CHILD_KIND_VARIABLE) != "rerun":
             _check_same_events(
                 [_format_trace_event(*event) for event in events], _rerun_in_subprocess(item, world.seed)
             )
@@ -276,7 +276,7 @@ def _rerun_in_subprocess(item: pytest.Item, seed: int) -> list[str]:
     """Rerun the test with `seed` in another process with another PYTHONHASHSEED, and return its events as lines."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
-    env[SECOND_RUN_VARIABLE] = "1"
+    env[CHILD_KIND_VARIABLE] = "rerun"
     with TemporaryDirectory() as folder:
         file = Path(folder, "events")
         words = repro_argv(item, seed, str(state_of(item).sweep_run or "") or "none")  # this run, not a whole sweep

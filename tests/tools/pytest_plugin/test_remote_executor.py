@@ -25,7 +25,7 @@ def test_workers_compare_and_shrink_and_the_summary_says_that_they_write_no_even
     assert "The same seed plays differently" in reports.get("test_differs", ""), output
     assert "pytest test_fails_seed_1.py\n" in reports["test_fails"]
     assert (tmp_path / "test_fails_seed_1.py").exists()
-    assert "--sim-events was not applied" in output
+    assert "--sim-events is not passed on" in output
     assert not (tmp_path / "events").exists()
 
 
@@ -47,6 +47,6 @@ def test_child_processes_start_no_further_ones_if_the_options_are_in_the_ini_fil
     (tmp_path / "pytest.ini").write_text(
         "[pytest]\naddopts = --sim-twice --sim-executor test_suite:ThreadPoolExecutor\n"
     )
-    output = run_test_file(tmp_path, COUNTED)
+    output = run_test_file(tmp_path, COUNTED, "--sim-reports", "reports")  # which does not make it a worker
     assert "1 passed" in output, output
     assert (tmp_path / "runs").read_text() == "xxx"  # pytest itself, the worker, and the worker's second run
