@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import islice, pairwise
@@ -73,8 +73,12 @@ class _Burst:
     """One writer's deletes or loads up to a pause, as (time, requests) pairs, and what a replay has shown about their
     effects."""
 
-    def __init__(self, requests: Sequence[tuple[int, BulkRequests]], whole: _Burst | None = None) -> None:
+    def __init__(
+        self, requests: Sequence[tuple[int, BulkRequests]], whole: _Burst | None = None, only_prefix: bytes = b""
+    ) -> None:
         self.requests = requests
+        self.only_prefix = only_prefix
+        """The replay counts only the writes under this prefix."""
         self.whole = whole
         """The enclosing burst if this one is a spike within it, or else None."""
         self.kind, client, self.token = requests[0][1][:3]
@@ -130,6 +134,8 @@ class _Burst:
         margin_ms = PUT_NEAR_LOAD_MS if write.kind != run.kind else 0
         if not self.first_ms - margin_ms <= write.time_ms <= self.last_ms + margin_ms:
             return
+        if not write.lowest.startswith(self.only_prefix.hex()):
+            return
         # A running peer of 0.11.0 does not report tokens in a replay.
         is_own = run.writer == self.writer or (run.writer.lacks_token and not self.writer.client)
         if is_own and run.kind == self.kind:
@@ -149,20 +155,44 @@ class _Burst:
         """Return whether these deletes look like a queue being consumed: the replay has shown that, prefix by prefix,
         at least half as many keys were created as were deleted. Prefixes with a few deletes in all may be exceptions.
         """
+        removed, queues = self._removed_outside_spikes(), self._queue_prefixes()
+        unreplaced = sum(count for prefix, count in removed.items() if prefix not in queues)
+        return unreplaced < min(MIN_KEYS_FOR_INCIDENT, removed.total())
+
+    def _queue_prefixes(self) -> set[bytes | None]:
+        """Return the top prefixes under which at least half as many keys were created as this burst has deleted."""
         if self.kind != "delete" or (run := self.run) is None:
-            return False
+            return set()
         created: Counter[bytes | None] = Counter()
         lowest, highest = _first_key_segment(run.lowest), _first_key_segment(run.highest)
         for (time_ms, prefix), count in self.created.items():
             if run.first_ms < time_ms < run.last_ms:
                 created[prefix] += count
                 created[None] += count if lowest <= prefix <= highest else 0
+        return {prefix for prefix, count in self._removed_outside_spikes().items() if 2 * created[prefix] >= count}
+
+    def _removed_outside_spikes(self) -> Counter[bytes | None]:
         # A spike is judged by itself.
         removed = self.removed.copy()
         for spike in self.spikes:
             removed -= spike.removed
-        unreplaced = sum(count for prefix, count in removed.items() if 2 * created[prefix] < count)
-        return unreplaced < min(MIN_KEYS_FOR_INCIDENT, removed.total())
+        return removed
+
+    def without_queue(self) -> _Burst | None:
+        """Return a copy of this spike, still to be replayed, that leaves out the deletes of the queue around it.
+        Return None unless the rest lies under one prefix of its own, because an undo can select no more than that."""
+        if self.whole is None or not (queues := self.whole._queue_prefixes()):
+            return None
+        others = self.removed.keys() - queues
+        prefix = others.pop() if len(others) == 1 else None
+        # A request that spans several prefixes may have keys under this one too.
+        if not prefix or self.removed[None] or prefix in self.whole._removed_outside_spikes():
+            return None
+        return _Burst(self.requests, self.whole, prefix)
+
+    def may_include_usual_work(self) -> bool:
+        """Return whether this is a spike, which has all the writes of its seconds, or is partly a queue."""
+        return bool(self.whole or self._queue_prefixes())
 
     def spans_prefixes(self) -> bool:
         """Tell whether its keys have no common prefix, or lie under several longer ones, such as app/a/ and app/b/."""
@@ -188,8 +218,12 @@ class _Burst:
                 requests.append((time_ms, one))
                 keys += one.keys
         # The sample says nothing about deletes under other prefixes.
-        sampled = {_first_key_segment(one.lowest) for _, one in requests}
-        elsewhere = sum(one.keys for _, one in self.requests if _first_key_segment(one.lowest) not in sampled)
+        sampled = {_first_key_segment(key) for _, one in requests for key in (one.lowest, one.highest)}
+        elsewhere = sum(
+            one.keys
+            for _, one in self.requests
+            if not sampled.issuperset(map(_first_key_segment, (one.lowest, one.highest)))
+        )
         return _Burst(requests[::-1]) if elsewhere < MIN_KEYS_FOR_INCIDENT else None
 
     def destructive_run(self) -> WriteRun | None:
@@ -294,20 +328,37 @@ def mass_write_incidents(
 
     accidents = {suspect: run for suspect in suspects if (run := suspect.destructive_run())}
     unusual = {burst: run for burst, run in accidents.items() if not _is_routine(burst, run, accidents)}
+    # Only the replay above has shown which prefixes belong to a queue.
+    narrowed = {burst: part for burst in unusual if (part := burst.without_queue())}
+    listings += replay(list(narrowed.values()))
     unknown = [limit for listing in listings for limit in listing.limits]
     unknown += listings[-1].commit_limits(unusual.values())
     limits = [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(unknown)]
     # Across several prefixes, the keys that were created meanwhile may have nothing to do with the deleted ones.
     large = (burst for burst in suspects if burst.run and burst.run.removed >= MIN_KEYS_FOR_INCIDENT)
     queues += (burst for burst in large if burst.is_queue() and burst.spans_prefixes())
-    limits += map(_describe_burst_taken_for_queue, queues)
+    limits += (_describe_burst_taken_for_queue(burst, unusual) for burst in queues)
     if usual := len(accidents) - len(unusual):
         history = command("shardkv inspect history", directory)
         limits.append(f"taken for usual work: {pluralize(usual, 'repeated mass write')}, which `{history}` lists")
     known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
-    return [
-        _make_incident(run, len(burst.destroyed_keys), directory, known_ms) for burst, run in unusual.items()
-    ], limits
+    incidents = []
+    for burst, run in unusual.items():
+        caveat = ""
+        if (part := narrowed.get(burst)) and part.run:
+            incident = _make_incident(part, part.run, directory, known_ms)
+            if left_out := run.removed - part.run.removed:
+                caveat = f"leave out {pluralize(left_out, 'delete')} under other prefixes, which look like a queue"
+        else:
+            incident = _make_incident(burst, run, directory, known_ms)
+            if burst.may_include_usual_work():
+                caveat = "may include usual work, such as a queue: check the undo's file before you load it"
+        if caveat:
+            incident = replace(incident, text=f"{incident.text} The count and the undo {caveat}.")
+            # A terminal does not show the text of an incident.
+            limits.append(f"the count and the undo of the incident at {format_time(incident.since_ms or 0)} {caveat}")
+        incidents.append(incident)
+    return incidents, limits
 
 
 def _samples_of_steady_deletes(suspects: Sequence[_Burst], activity: WriteActivity) -> dict[_Burst, _Burst]:
@@ -320,11 +371,13 @@ def _samples_of_steady_deletes(suspects: Sequence[_Burst], activity: WriteActivi
     return {burst: sample for burst in steady if (sample := burst.sample(written))}
 
 
-def _describe_burst_taken_for_queue(burst: _Burst) -> str:
+def _describe_burst_taken_for_queue(burst: _Burst, reported: Container[_Burst]) -> str:
+    in_incidents = sum(spike.keys for spike in burst.spikes if spike in reported)
+    exception = f", not counting {in_incidents:,} in the seconds of an incident" if in_incidents else ""
     where = f" under {quote_bytes(burst.range)}" if burst.range else ""
     return (
-        f"taken for usual work, because it looks like a queue: {burst.keys:,} delete requests{where} "
-        f"in {format_duration(burst.last_ms - burst.first_ms)}, from {format_time(burst.first_ms)}"
+        f"taken for usual work, because it looks like a queue: {burst.keys - in_incidents:,} delete requests{where} "
+        f"in {format_duration(burst.last_ms - burst.first_ms)}, from {format_time(burst.first_ms)}{exception}"
     )
 
 
@@ -335,7 +388,8 @@ def _batch_bursts_for_replay(suspects: Sequence[_Burst]) -> Iterator[list[_Burst
     )
 
 
-def _make_incident(run: WriteRun, key_count: int, directory: Path, known_ms: int) -> Incident:
+def _make_incident(burst: _Burst, run: WriteRun, directory: Path, known_ms: int) -> Incident:
+    key_count = len(burst.destroyed_keys)
     prefix = trim_to_separator(run.prefix)
     where = f"all under {quote_bytes(prefix)}" if prefix else f"in {format_noun_with_numbers('group', run.groups)}"
     writer = f"client {run.writer}" if run.client else "writers without a session"
@@ -357,5 +411,5 @@ def _make_incident(run: WriteRun, key_count: int, directory: Path, known_ms: int
         evidence=(f"{writer} changed keys from {lowest} to {highest}",),
         advice="If that was a mistake, save the old values with the undo command, and give its file to `shardkv load`.",
         keys=key_count,
-        undo=undo_command(run, directory),
+        undo=undo_command(run, directory, burst.only_prefix),
     )

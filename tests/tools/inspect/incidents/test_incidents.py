@@ -191,7 +191,7 @@ WRITES = {
         creations_that_also_update(b"audit/", lambda n: b"user/%04d" % (599 - n % 300)) + paced_deletes(b"user/%04d"),
         "deleted 300",
     ),
-    "a queue's worker deletes much else": ([*queue(300), (LATER + 20_000, delete(range(200)))], "deleted 203"),
+    "a queue's worker deletes much else": ([*queue(300), (LATER + 20_000, delete(range(200)))], "deleted 200"),
 }
 
 
@@ -218,6 +218,47 @@ def test_a_wipe_of_two_nested_prefixes_that_passes_for_a_queue_gets_a_line(tmp_p
     (limit,) = limits(tmp_path / "wipe", wipe)
     assert "looks like a queue: 650 delete requests under" in limit and "app/" in limit
     assert not limits(tmp_path / "queue", queue(300))
+
+
+def report_of_queue_and(folder, mistakes):
+    verdict = judge([write_group(folder, [*FILLED, *queue(50), *mistakes], journals=[()] * 3)])
+    return VerdictWithMassWrites(verdict, traces_of(verdict))
+
+
+@pytest.mark.medium
+def test_an_accident_of_a_queues_worker_is_counted_and_undone_without_the_queue(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    # Jobs are deleted between the two batches, so their times alone do not select the accident.
+    report = report_of_queue_and(tmp_path / "disks", every(200, 2, lambda n: delete(range(n, 300, 2)), LATER + 3210))
+    (incident,) = report.verdict.incidents
+    assert (incident.keys, incident.until_ms - incident.since_ms) == (300, 200) and "all under user/" in incident.text
+    assert "leave out 20 deletes" in incident.text and not incident.doubt
+    code, out, _ = run(*shlex.split(incident.undo)[2:])
+    assert code == 0 and "INCOMPLETE" not in out, out
+    saved = [json.loads(line)["key"] for line in (tmp_path / "undo.jsonl").read_text().splitlines()]
+    assert saved == [f"user/{n:04}" for n in range(300)]
+    usual, left_out = report.limits
+    assert "queue: 130 delete requests" in usual and "not counting 320" in usual and "leave out 20 deletes" in left_out
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("prefixes", [[b"job/old/"], [b"user/", b"order/"]], ids=["the queue's prefix", "two prefixes"])
+def test_an_accident_that_no_prefix_separates_from_a_queue_says_so(tmp_path, prefixes):
+    writes = [(20, load(range(300), prefix)) for prefix in prefixes if prefix != b"user/"]
+    writes += [(LATER + 3210, delete(range(300), prefix)) for prefix in prefixes]
+    (incident,) = report_of_queue_and(tmp_path, writes).verdict.incidents
+    assert incident.keys == 300 * len(prefixes) + 20 and "--prefix" not in incident.undo
+    assert "may include usual work" in incident.text
+
+
+@pytest.mark.medium
+def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_for_a_spike(tmp_path):
+    writes = every(1000, 30, lambda n: load(range(40 * n, 40 * n + 40), b"job/"), LATER - 500)
+    writes += every(1000, 30, lambda n: delete(range(40 * n, 40 * n + 40), b"job/"))
+    verdict = judge([write_group(tmp_path, [*FILLED, *writes, (LATER + 3010, delete(range(200)))])])
+    report = VerdictWithMassWrites(verdict, traces_of(verdict))
+    (limit,) = report.limits
+    assert [incident.keys for incident in report.verdict.incidents] == [1400] and "may include usual work" in limit
 
 
 def test_deletes_of_different_keys_are_no_habit(tmp_path):
