@@ -79,6 +79,26 @@ def test_an_added_fault_is_not_blamed_if_a_later_state_of_the_own_power_cut_is_e
     assert cause.run.added_faults == 0 and repeat(cause.run, test).error
 
 
+def test_a_sweep_that_stops_early_does_not_blame_an_unrelated_file_for_the_own_power_cut() -> None:
+    async def save():
+        Path("stats").write_text("1")
+        Path("note").write_text("new")
+
+    async def test(world):
+        host = world.host("server", serve, save)
+        (host.folder / "note").write_text("old")
+        await call("server")
+        host.crash()
+        assert (host.folder / "note").read_text() == "new"
+
+    sweep = run_sweep(test, most_failures=1)
+    (cause,) = sweep.causes()
+    report = "\n".join(cause.lines())
+    assert re.search("LOST .* note", report) and not re.search("LOST .* stats", report), report
+    assert repeat(cause.run, test).error
+    assert sweep._runs <= 4 and "the test fails at 1 point; stopped early" in sweep.summary()
+
+
 def test_each_passing_state_of_the_own_power_cut_has_its_recovery_swept_when_an_added_fault_fails() -> None:
     def recover():
         Path("lock").touch()

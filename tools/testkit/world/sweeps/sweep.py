@@ -287,6 +287,7 @@ class Sweep:
         try:
             while steps:
                 steps.popleft()(run_test)
+            self._look_for_loss_of_one_file(run_test)
             self._look_for_smaller_losses(run_test)
             self._try_without_losses(run_test)
         except BaseException as error:  # tidy: it is raised again
@@ -348,13 +349,18 @@ class Sweep:
         round.
         """
         __tracebackhide__ = True
-        stage = self._stages[0]
         while self._runs < self._run_budget() and not self.problem and (point := self._suspected_own_cut()):
-            stage.waiting.remove(point)
-            stage.waiting.appendleft(point)
             self._runs_for_own_cuts += 1
-            if passed := self._try_next_fault(stage.waiting, run_test):
-                self._stages[1].add(passed, self._most_points())  # their recoveries
+            self._try_out_of_turn(point, run_test)
+
+    def _try_out_of_turn(self, point: _PointProgress, run_test: Callable[[SweepRun], RunOutcome]) -> None:
+        """Try the next state of a waiting `point` of the first stage now."""
+        __tracebackhide__ = True
+        waiting = self._stages[0].waiting
+        waiting.remove(point)
+        waiting.appendleft(point)
+        if passed := self._try_next_fault(waiting, run_test):
+            self._stages[1].add(passed, self._most_points())  # their recoveries
 
     def _suspected_own_cut(self) -> _PointProgress | None:
         """Return a power cut of the test itself whose next state may show that a reported fault is not needed to fail,
@@ -364,6 +370,27 @@ class Sweep:
         ):
             return None
         return next((point for point in self._stages[0].waiting if point.is_own_cut), None)
+
+    def _look_for_loss_of_one_file(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
+        """Try more states of the test's own power cut while its report would show losses in several files.
+
+        The first state loses everything. If the sweep has stopped soon after it, the report could blame a log that has
+        nothing to do with the failure.
+        """
+        __tracebackhide__ = True
+        until = min(self._runs + STATES_TO_TRY_AFTER_FAILURE, self._run_budget())
+        while self._runs < until and not self.problem and (point := self._own_cut_with_several_losses()):
+            self._try_out_of_turn(point, run_test)
+
+    def _own_cut_with_several_losses(self) -> _PointProgress | None:
+        """Return a power cut of the test itself that has untried states and is reported with losses in several files,
+        or None."""
+        own_cuts = {point.number: point for point in self._stages[0].waiting if point.is_own_cut}
+        for run in (cause.run for cause in self.causes()):
+            has_several_losses = any(len(crash.result) > 1 and crash.lost_calls > 1 for crash in run.crashes)
+            if has_several_losses and not run.added_faults and run.cuts[0].number in own_cuts:
+                return own_cuts[run.cuts[0].number]
+        return None
 
     def _look_for_smaller_losses(self, run_test: Callable[[SweepRun], RunOutcome]) -> None:
         """Try the states of the test's own power cut after each kill or pause that is to be reported.
