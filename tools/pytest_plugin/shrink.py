@@ -103,6 +103,8 @@ def _shrink(
         what = f"{len(plan.faults)} of {len(drawn.faults)} random faults"
         what += f", without the hosts {', '.join(plan.off)}" if plan.off else ""
         lines = [f"the smallest world that fails has {what}", _write_shrunk_test(item, world.seed, plan)]
+        if plan != drawn:
+            lines.append("the report above shows that world, but its command with the seed repeats the original run")
     failed = next(report for report in reports if report.failed)
     failed.sections.append(("shrunk", "\n".join(lines)))
     return reports

@@ -144,6 +144,7 @@ def test_the_smallest_world_that_fails_is_written_as_a_test(tmp_path: Path) -> N
     said = run_test_file(tmp_path, SHRINKABLE, "--sim-seed", "2", "--shrink", "--sim-events", "run.html")
     assert re.search(r"the smallest world that fails has 1 of \d\d random faults, without the hosts a, c", said), said
     assert "the same as a test: pytest test_nobody_is_killed_seed_2.py" in said
+    assert "the report above shows that world, but its command with the seed repeats the original run" in said
     written = (tmp_path / "test_nobody_is_killed_seed_2.py").read_text()
     assert re.search(r'^    \("kill", "b", [\d.]+, [\d.]+\),\n    off=\["a", "c"\],$', written, re.MULTILINE), written
     page = (tmp_path / "run.html").read_text()
@@ -163,6 +164,7 @@ def test_a_shrunk_test_replaces_neither_a_users_file_nor_that_of_another_paramet
         output = run_test_file(tmp_path, suite, "test_suite.py", "--sim-seed", "2", "--shrink")
         names = re.findall(r"the same as a test: pytest (\S+)", output)
         assert names == ["test_fails_seed_2_2.py", "test_fails_seed_2_3.py"], output
+        assert "the original run" not in output, "nothing was left out, so there is only one run"
     assert "[7]" in (tmp_path / names[0]).read_text() and "[8]" in (tmp_path / names[1]).read_text()
     assert edited.read_text() == "# edited by hand\n"
 
