@@ -27,6 +27,9 @@ PYTEST_OPTION_GROUP = ("shardkv", "simulated tests (shardkv)")
 CHILD_KIND_VARIABLE = "PYTEST_SHARDKV_CHILD"
 """The environment variable that marks a pytest which the plugin has started: "worker" for `--sim-executor`, or "rerun"
 for `--sim-twice`. Such a child reads the project's `addopts` too, and must not start children without end."""
+AFTER_SWEEP_VARIABLE = "PYTEST_SHARDKV_AFTER_SWEEP"
+"""The environment variable that tells a "rerun" child to repeat the fault-free run of a sweep. There the test's own
+power cuts lose nothing, whereas the seed decides what they lose under a user's `--sim-points none`."""
 
 
 def parse_seed_range(text: str) -> range:

@@ -7,6 +7,7 @@ is one. So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one ru
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Generator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -25,7 +26,7 @@ from shardkv.tools.pytest_plugin.items import (
     state_of,
     uses_fixture,
 )
-from shardkv.tools.pytest_plugin.options import option_name, option_value
+from shardkv.tools.pytest_plugin.options import AFTER_SWEEP_VARIABLE, option_name, option_value
 from shardkv.tools.pytest_plugin.replay import is_soft_failure, replay, reporting_interruption
 
 if TYPE_CHECKING:
@@ -122,7 +123,8 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
     if points not in (None, "all"):
         cuts = [PlannedFault.parse(cut) for cut in points.split(",") if cut != "none"]
         state.sweep_run = SweepRun(marker.args, cuts, kinds=kinds)
-        state.sweep_run.copies, state.sweep_run.alone = True, not cuts
+        state.sweep_run.copies = True
+        state.sweep_run.alone = not cuts and AFTER_SWEEP_VARIABLE not in os.environ
         return SweepVerdict(f"{'only ' + points if cuts else 'no point'} was tried, as asked for")
     sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _fault_kinds_as_written(marker)})
     if points == "all":

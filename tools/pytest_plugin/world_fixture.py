@@ -24,7 +24,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.pytest_plugin.items import is_plugin_fixture, repro_argv, state_if_any, state_of, uses_fixture
-from shardkv.tools.pytest_plugin.options import CHILD_KIND_VARIABLE, option_value, shardkv_prefixed_option_name
+from shardkv.tools.pytest_plugin.options import (
+    AFTER_SWEEP_VARIABLE,
+    CHILD_KIND_VARIABLE,
+    option_value,
+    shardkv_prefixed_option_name,
+)
 from shardkv.tools.pytest_plugin.real_and_sim import REMARKS_REPORT_ATTR
 
 if TYPE_CHECKING:
@@ -277,9 +282,12 @@ def _rerun_in_subprocess(item: pytest.Item, seed: int) -> list[str]:
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
     env[CHILD_KIND_VARIABLE] = "rerun"
+    sweep_run = state_of(item).sweep_run
+    if sweep_run is not None and not sweep_run.alone:
+        env[AFTER_SWEEP_VARIABLE] = "1"
     with TemporaryDirectory() as folder:
         file = Path(folder, "events")
-        words = repro_argv(item, seed, str(state_of(item).sweep_run or "") or "none")  # this run, not a whole sweep
+        words = repro_argv(item, seed, str(sweep_run or "") or "none")  # this run, not a whole sweep
         command = [sys.executable, "-m", *words, shardkv_prefixed_option_name("--sim-events"), str(file)]
         command.append(f"--basetemp={folder}/tmp")  # or each such run displaces the kept files of an earlier one
         done = subprocess.run(

@@ -124,6 +124,28 @@ def test_what_no_seed_controls_is_named(tmp_path: Path) -> None:
     )
 
 
+SWEPT_WITH_OWN_CRASH = """
+import pathlib, pytest, trio
+
+async def write_log():
+    pathlib.Path("log").write_text("x" * 5000)
+
+@pytest.mark.sim_sweep(runs=1)
+async def test_crashes_with_an_unsynced_file(world):
+    host = world.host("server", write_log)
+    await trio.sleep(1)
+    host.crash()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [[], ["--sim-points", "none"]], ids=["sweep", "no sweep"])
+def test_the_own_power_cut_of_a_swept_test_loses_the_same_in_the_second_process(tmp_path: Path, options) -> None:
+    output = run_test_file(tmp_path, SWEPT_WITH_OWN_CRASH, "--sim-twice", "--sim-events", "events", *options)
+    assert "1 passed" in output, output
+    assert ("had not synced everything" in (tmp_path / "events").read_text()) == bool(options)
+
+
 SHRINKABLE = """
 import functools, pytest, trio
 
