@@ -188,6 +188,9 @@ class _Burst:
         # A request that spans several prefixes may have keys under this one too.
         if not prefix or self.removed[None] or prefix in self.whole._removed_outside_spikes():
             return None
+        # So many deletes under the queue's own prefix may be the accident.
+        if not self.removed.total() - self.removed[prefix] < MIN_KEYS_FOR_INCIDENT <= self.removed[prefix]:
+            return None
         return _Burst(self.requests, self.whole, prefix)
 
     def may_include_usual_work(self) -> bool:
@@ -217,8 +220,9 @@ class _Burst:
             if time_ms <= last_put_ms:
                 requests.append((time_ms, one))
                 keys += one.keys
-        # The sample says nothing about deletes under other prefixes.
-        sampled = {_first_key_segment(key) for _, one in requests for key in (one.lowest, one.highest)}
+        # The sample says nothing about deletes under prefixes that it lacks, or has only now and then.
+        seen = Counter(key for _, one in requests for key in set(map(_first_key_segment, (one.lowest, one.highest))))
+        sampled = {prefix for prefix, count in seen.items() if 2 * count >= len(requests)}
         elsewhere = sum(
             one.keys
             for _, one in self.requests

@@ -252,13 +252,24 @@ def test_an_accident_that_no_prefix_separates_from_a_queue_says_so(tmp_path, pre
 
 
 @pytest.mark.medium
-def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_for_a_spike(tmp_path):
+def test_one_delete_under_another_prefix_does_not_take_the_place_of_an_accident(tmp_path):
+    wipe = [(20, load(range(300), b"job/old/")), (LATER + 3210, delete(range(300), b"job/old/"))]
+    (incident,) = report_of_queue_and(tmp_path, [*wipe, (LATER + 3210, delete(range(1)))]).verdict.incidents
+    assert incident.keys == 321 and "--prefix" not in incident.undo and "may include usual work" in incident.text
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("strays", [0, 1])
+def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_for_a_spike(tmp_path, strays):
     writes = every(1000, 30, lambda n: load(range(40 * n, 40 * n + 40), b"job/"), LATER - 500)
     writes += every(1000, 30, lambda n: delete(range(40 * n, 40 * n + 40), b"job/"))
+    writes += [(LATER + 28_010, delete(range(250, 251)))] * strays  # in the sample, and under the accident's prefix
     verdict = judge([write_group(tmp_path, [*FILLED, *writes, (LATER + 3010, delete(range(200)))])])
     report = VerdictWithMassWrites(verdict, traces_of(verdict))
     (limit,) = report.limits
-    assert [incident.keys for incident in report.verdict.incidents] == [1400] and "may include usual work" in limit
+    assert [incident.keys for incident in report.verdict.incidents] == [
+        1400 + strays
+    ] and "may include usual work" in limit
 
 
 def test_deletes_of_different_keys_are_no_habit(tmp_path):
