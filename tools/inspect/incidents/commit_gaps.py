@@ -233,6 +233,7 @@ def _stopped_following_times(
         return inf, inf
     if journal[after - 1].term < number:  # a peer saves a new term before it answers that term's leader
         return min(group.terms[number].followed.values(), default=since_ms), inf
+    is_quiet_run = False  # the run has crashed, and has not recorded that it asked for votes
     for at in reversed(range(after)):
         line, is_last = journal[at], at + 1 == len(journal)
         ends_a_run = not last_run.is_up if is_last else journal[at + 1].name == "start"
@@ -240,10 +241,15 @@ def _stopped_following_times(
             if not trusts_crashes:  # a line "follow" may be lost
                 break
             since_ms = max(line.time_ms, log.facts.last_ms if is_last else 0)
+            is_quiet_run = True
         if line.name == "leader" or (line.name == "follow" and line.peer is not None):
             break
         if line.name in ("pre-candidate", "start", "stop"):
             since_ms = line.time_ms
         if line.name == "pre-candidate":
-            asked_ms = line.time_ms
+            asked_ms, is_quiet_run = line.time_ms, False
+        # A peer that restarts in an idle group saves nothing when it finds its leader. So it may have followed again,
+        # whatever its earlier runs say.
+        if line.name == "start" and is_quiet_run:
+            break
     return since_ms, asked_ms
