@@ -110,8 +110,6 @@ def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float,
     if since_ms <= gap.onset.time_ms:  # otherwise this is the part after a shutdown
         since_ms = min(since_ms, gap.last_seen_ms)
     ended = [run for run in group.runs if not run.is_up and run.started_ms <= until_ms and since_ms < run.restart_ms]
-    # A disk that was replaced long before has no part in it.
-    ended = [run for run in ended if run.disk.name in group.group.labels or run.alive_ms >= gap.earliest_ms]
     # A peer that ran before the outage and in it would have noticed that others were gone.
     has_witness = any(
         run.started_ms < since_ms and (run.is_up or run.alive_ms >= since_ms + MIN_OUTAGE_MS) for run in group.runs
@@ -128,10 +126,29 @@ def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float,
         return run.unreachable_ms <= until_ms or (not has_witness and run.started_ms <= since_ms)
 
     down = list(filter(was_down, ended))
+    down = [run for run in down if not _may_have_left_before_outage(group, gap, run, down, since_ms)]
     # A peer that restarts in an idle group saves nothing when it finds its leader. So if its next run is down too, the
     # earlier one may have nothing to do with this outage.
     quiet_starts = {(run.disk, run.started_ms) for run in down if not ends_leaderless(run)}
     return [run for run in down if run.restart_ms > proven_ms or (run.disk, run.restart_ms) not in quiet_starts]
+
+
+def _may_have_left_before_outage(
+    group: GroupJournals, gap: CommitGap, run: PeerRun, down: Sequence[PeerRun], since_ms: float
+) -> bool:
+    """Return whether `run` is the last one on a disk that may have been replaced or removed before the outage. Such a
+    disk is not blamed for it. `down` are all the runs that had ended."""
+    disk = run.disk
+    if disk.name in group.group.labels or run.restart_ms < inf:
+        return False
+    if run.alive_ms < gap.earliest_ms:
+        return True
+    successors = [one for one in group.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation]
+    if successors:
+        return any(one.started_ms <= since_ms for one in successors)
+    # No journal has the time of a removal. The peer is left out if others that outlived it explain the outage.
+    gone_ms = min(run.ended_by_ms, run.unreachable_ms)
+    return _count_peers(one for one in down if one.alive_ms >= gone_ms + MIN_OUTAGE_MS) >= group.blocking_voters
 
 
 def _count_peers(runs: Iterable[PeerRun]) -> int:
