@@ -136,11 +136,13 @@ def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float,
 def _may_have_left_before_outage(
     group: GroupJournals, gap: CommitGap, run: PeerRun, down: Sequence[PeerRun], since_ms: float
 ) -> bool:
-    """Return whether `run` is the last one on a disk that may have been replaced or removed before the outage. Such a
-    disk is not blamed for it. `down` are all the runs that had ended."""
+    """Return whether `run` is on a replaced or removed disk, and may have had no part in the outage. Such a run is not
+    blamed for it. `down` are all the runs that had ended."""
     disk = run.disk
-    if disk.name in group.group.labels or run.restart_ms < inf:
+    if disk.name in group.group.labels:
         return False
+    if run.restart_ms < inf:  # the disk was still a member when this run ended
+        return run.restart_ms < gap.earliest_ms
     if run.alive_ms < gap.earliest_ms:
         return True
     successors = [one for one in group.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation]
