@@ -72,6 +72,22 @@ def test_the_fork_server_leaves_ctrl_c_to_its_programs(tmp_path: Path) -> None:
         assert interrupted_at("subprocess", tmp_path, *words, pass_fds=[theirs.fileno()]) == (0, "")
 
 
+def test_the_fork_server_survives_ctrl_c_while_its_interpreter_starts(tmp_path: Path, monkeypatch, capfd) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import signal; signal.raise_signal(signal.SIGINT)")
+    (tmp_path / "program.py").write_text(
+        "import signal\ndef main(words): return 7 + len(signal.pthread_sigmask(signal.SIG_BLOCK, []))"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    server = ForkServer()
+    try:
+        with server.start(StartRequest(["program"]), 1, 2) as exit_code:
+            assert exit_code.read() == b"7"  # the program ran, and no signal is blocked in it
+    finally:
+        server.close()
+    assert capfd.readouterr().err == ""
+    assert signal.pthread_sigmask(signal.SIG_BLOCK, []) == set()
+
+
 def test_the_fork_server_quietly_drops_the_start_of_a_caller_that_was_killed(capfd) -> None:
     server = ForkServer()
     try:
