@@ -284,7 +284,10 @@ def _charted_events(events: Sequence[Event]) -> Iterator[Event]:
 def _crash_summary(found: Sequence[Event], traces: Sequence[PeerTrace]) -> str:
     crashed = [event.peer for event in found if event.kind == "crash"]
     elections = pluralize(sum(event.kind == "leader" for event in found), "election")
-    who = f" on {len(set(crashed))} of {pluralize(len(traces), 'peer')}" if crashed else ""
+    # An old disk has its own name and trace, but it is not a further peer.
+    peer_by_disk = {trace.name: (trace.gid, trace.head.peer) for trace in traces}
+    crashed_peers = {peer_by_disk.get(name, name) for name in crashed}
+    who = f" on {len(crashed_peers)} of {pluralize(len(set(peer_by_disk.values())), 'peer')}" if crashed else ""
     return f"The disks record {pluralize(len(crashed), 'crash', 'crashes')}{who}, and {elections}."
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 
 from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict, join_words
@@ -77,7 +77,10 @@ def describe_coverage(verdict: Verdict) -> str:
     if verdict.cluster is None and len(read) == 1 and read[0].last is None:
         return f"Read the folder {read[0].place}."
     groups = sorted({peer.gid for peer in verdict.peers if peer.gid is not None})
-    text = f"Read {pluralize(len(read), 'peer')}"
+    peer_count = _count_peers(read, verdict)
+    text = f"Read {pluralize(peer_count, 'peer')}"
+    if peer_count < len(read):
+        text += f" ({len(read)} disks)"
     if groups:  # none if nothing could be read
         noun = "groups" if len(groups) > 1 else "group"
         text += f" of {noun} {join_words(groups)}"
@@ -86,6 +89,12 @@ def describe_coverage(verdict: Verdict) -> str:
     if verdict.configuration is not None:  # only a controller's disk records it
         text += f". Configuration {verdict.configuration} is in force"
     return f"{text}." + "".join(f" In {gap}." for gap in verdict.gaps)
+
+
+def _count_peers(disks: Iterable[InspectedPeer], verdict: Verdict) -> int:
+    """Return how many different peers these disks belong to. A peer that was replaced has several disks."""
+    # Folders of `shardkv.open` belong to no cluster, and their numbers do not tell them apart.
+    return len({(disk.gid, disk.peer) if verdict.cluster else disk.place for disk in disks})
 
 
 def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
@@ -120,11 +129,14 @@ def finding_details(found: Finding) -> Iterator[tuple[str, str]]:
         yield "what to do", found.advice
 
 
-def _format_crash_counts(counts: dict[str, int]) -> str:
-    """Return a sentence that says how many crashes the journals record. `counts` is by peer name, and the peers are
-    named if there are only a few."""
+def _format_crash_counts(verdict: Verdict) -> str:
+    """Return a sentence that says how many crashes the journals record. It names the disks if there are only a few."""
+    crashed = [peer for peer in verdict.peers if peer.crashes]
+    counts = {peer.name: peer.crashes or 0 for peer in crashed}
     named = f": {join_words(f'{count} of {name}' for name, count in counts.items())}" if counts else ""
-    who = named if len(counts) <= MAX_CRASHED_PEERS_NAMED else f" on {len(counts)} peers"
+    who = (
+        named if len(counts) <= MAX_CRASHED_PEERS_NAMED else f" on {pluralize(_count_peers(crashed, verdict), 'peer')}"
+    )
     return f"The journals record {pluralize(sum(counts.values()), 'crash', 'crashes')}{who}."
 
 
@@ -176,7 +188,7 @@ def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]
     yield describe_coverage(verdict)
     # None means that no journal was read. "0 crashes" would then claim too much.
     if any(peer.crashes is not None for peer in verdict.peers):
-        yield _format_crash_counts({peer.name: peer.crashes for peer in verdict.peers if peer.crashes})
+        yield _format_crash_counts(verdict)
     if any(peer.last for peer in verdict.peers):  # without a log, the table would have no numbers
         yield from _peer_table(verdict)
 

@@ -184,6 +184,19 @@ def test_the_verdict_counts_the_crashes_that_the_timeline_lists(tmp_path):
     assert len(timeline(tmp_path, "crash")) == 3
 
 
+def test_the_old_disks_of_a_peer_are_not_counted_as_further_peers(tmp_path):
+    journal = [journal_record(ms, name, 1) for ms, name in enumerate(["start", "start", "stop"])]
+    for old_name in ("server-1-0.replaced", "server-1-0.1.replaced"):
+        PeerBuilder(0, journal=journal).write(tmp_path)
+        (tmp_path / "server-1-0").rename(tmp_path / old_name)
+    for peer in range(3):
+        PeerBuilder(peer, journal=journal).write(tmp_path)
+    with read_in_process():
+        text = run(tmp_path, "--html", tmp_path / "verdict.html")[1]
+    assert "\nRead 3 peers (5 disks) of group 1" in text and "\nThe journals record 5 crashes on 3 peers.\n" in text
+    assert "5 crashes on 3 of 3 peers" in (tmp_path / "verdict.html").read_text()
+
+
 def test_each_call_that_changes_the_configuration_has_words():
     changes = {method for method, row in METHODS.items() if row.way is Dispatch.CHANGE} | {ControllerMethod.CANCEL}
     assert {method for method in CHANGE_DESCRIBER_BY_METHOD if method in set(ControllerMethod)} == changes
