@@ -98,11 +98,17 @@ class _Burst:
         prefixes."""
 
     @cached_property
-    def spikes(self) -> list[_Burst]:
-        """The parts of this burst with far more keys per second than the rest. A spike has no spikes of its own."""
+    def keys_by_second(self) -> Counter[int]:
+        """The number of keys in each second that has requests."""
         seconds: Counter[int] = Counter()
         for time_ms, one in self.requests:
             seconds[time_ms // 1000] += one.keys
+        return seconds
+
+    @cached_property
+    def spikes(self) -> list[_Burst]:
+        """The parts of this burst with far more keys per second than the rest. A spike has no spikes of its own."""
+        seconds = self.keys_by_second
         if self.whole or len(seconds) < ROUTINE_MIN_REPEATS:
             return []
         usual = median(seconds.values())
@@ -188,8 +194,9 @@ class _Burst:
         # A request that spans several prefixes may have keys under this one too.
         if not prefix or self.removed[None] or prefix in self.whole._removed_outside_spikes():
             return None
-        # So many deletes under the queue's own prefix may be the accident.
-        if not self.removed.total() - self.removed[prefix] < MIN_KEYS_FOR_INCIDENT <= self.removed[prefix]:
+        # Many more deletes than usual under the queue's own prefix may be the accident.
+        usual = median(self.whole.keys_by_second.values()) * len(self.keys_by_second)
+        if not self.removed.total() - self.removed[prefix] - usual < MIN_KEYS_FOR_INCIDENT <= self.removed[prefix]:
             return None
         return _Burst(self.requests, self.whole, prefix)
 
@@ -220,15 +227,31 @@ class _Burst:
             if time_ms <= last_put_ms:
                 requests.append((time_ms, one))
                 keys += one.keys
-        # The sample says nothing about deletes under prefixes that it lacks, or has only now and then.
-        seen = Counter(key for _, one in requests for key in set(map(_first_key_segment, (one.lowest, one.highest))))
-        sampled = {prefix for prefix, count in seen.items() if 2 * count >= len(requests)}
+        sample = _Burst(requests[::-1])
+        # The sample says nothing about deletes under prefixes that it lacks.
+        return sample if self._lies_mostly_under(sample._top_prefixes()) else None
+
+    def is_queue_according_to(self, sample: _Burst) -> bool:
+        """Return whether the replayed `sample` shows that this whole burst consumes a queue."""
+        if sample.removed.total() < MIN_KEYS_FOR_INCIDENT or not sample.is_queue():
+            return False
+        # A few stray deletes in the sample do not make their prefix a queue.
+        queues = sample._queue_prefixes()
+        if None in queues:  # the queue's requests span several prefixes
+            queues |= sample._top_prefixes() - sample.removed.keys()
+        return self._lies_mostly_under(queues)
+
+    def _top_prefixes(self) -> set[bytes]:
+        return {_first_key_segment(key) for _, one in self.requests for key in (one.lowest, one.highest)}
+
+    def _lies_mostly_under(self, prefixes: Container[bytes]) -> bool:
+        """Return whether the requests that begin or end outside these top prefixes are too few for an incident."""
         elsewhere = sum(
             one.keys
             for _, one in self.requests
-            if not sampled.issuperset(map(_first_key_segment, (one.lowest, one.highest)))
+            if any(_first_key_segment(key) not in prefixes for key in (one.lowest, one.highest))
         )
-        return _Burst(requests[::-1]) if elsewhere < MIN_KEYS_FOR_INCIDENT else None
+        return elsewhere < MIN_KEYS_FOR_INCIDENT
 
     def destructive_run(self) -> WriteRun | None:
         """Return the burst's writes as a run if they look like an accident. Return None if they damaged few keys,
@@ -322,11 +345,7 @@ def mass_write_incidents(
 
     samples = _samples_of_steady_deletes(suspects, activity)
     listings = list(replay(list(samples.values())))
-    queues = [
-        burst
-        for burst, sample in samples.items()
-        if sample.removed.total() >= MIN_KEYS_FOR_INCIDENT and sample.is_queue()
-    ]
+    queues = [burst for burst, sample in samples.items() if burst.is_queue_according_to(sample)]
     suspects = [burst for burst in suspects if burst not in queues]
     listings += replay(suspects)
 

@@ -259,17 +259,28 @@ def test_one_delete_under_another_prefix_does_not_take_the_place_of_an_accident(
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("strays", [0, 1])
+@pytest.mark.parametrize("strays", [0, 4])
 def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_for_a_spike(tmp_path, strays):
     writes = every(1000, 30, lambda n: load(range(40 * n, 40 * n + 40), b"job/"), LATER - 500)
     writes += every(1000, 30, lambda n: delete(range(40 * n, 40 * n + 40), b"job/"))
-    writes += [(LATER + 28_010, delete(range(250, 251)))] * strays  # in the sample, and under the accident's prefix
+    # These are in the sample, and under the accident's prefix.
+    writes += [(LATER + 28_010 - 1000 * n, delete([250 + n])) for n in range(strays)]
     verdict = judge([write_group(tmp_path, [*FILLED, *writes, (LATER + 3010, delete(range(200)))])])
     report = VerdictWithMassWrites(verdict, traces_of(verdict))
     (limit,) = report.limits
-    assert [incident.keys for incident in report.verdict.incidents] == [
-        1400 + strays
-    ] and "may include usual work" in limit
+    assert [incident.keys for incident in report.verdict.incidents] == [1400 + strays]
+    assert "may include usual work" in limit
+
+
+@pytest.mark.medium
+def test_an_accident_of_several_seconds_is_undone_without_the_jobs_of_those_seconds(tmp_path):
+    writes = every(1, 6, lambda n: load(range(300 * n, 300 * n + 300)), 10)
+    writes += every(1000, 30, lambda n: load(range(20 * n, 20 * n + 20), b"job/"), LATER - 500)
+    writes += every(1000, 30, lambda n: delete(range(20 * n, 20 * n + 20), b"job/"))
+    writes += every(1000, 6, lambda n: delete(range(300 * n, 300 * n + 300)), LATER + 5210)
+    verdict = judge([write_group(tmp_path, writes)])
+    (incident,) = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
+    assert incident.keys == 1800 and "--prefix user/" in incident.undo
 
 
 def test_deletes_of_different_keys_are_no_habit(tmp_path):
