@@ -143,14 +143,14 @@ def _may_have_left_before_outage(
         return False
     if run.restart_ms < inf:  # the disk was still a member when this run ended
         return run.restart_ms < gap.earliest_ms
+    successors = [one for one in group.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation]
+    if successors:  # a dead disk is a member until it is replaced, however long that takes
+        return any(one.started_ms <= max(since_ms, gap.earliest_ms) for one in successors)
     if run.alive_ms < gap.earliest_ms:
         return True
-    successors = [one for one in group.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation]
-    if successors:
-        return any(one.started_ms <= since_ms for one in successors)
     # No journal has the time of a removal. The peer is left out if others that outlived it explain the outage.
     gone_ms = min(run.ended_by_ms, run.unreachable_ms)
-    return _count_peers(one for one in down if one.alive_ms >= gone_ms + MIN_OUTAGE_MS) >= group.blocking_voters
+    return _count_peers(one for one in down if one.alive_ms > gone_ms) >= group.blocking_voters
 
 
 def _count_peers(runs: Iterable[PeerRun]) -> int:

@@ -396,6 +396,40 @@ class History:
         self._set_aside(name, name + REMOVED_PEER_SUFFIX)
         await self.cluster.remove_peer(name)
 
+    async def _replace_after_outage(self, name: str) -> None:
+        """One peer has long been dead when a second one dies. Only the second comes back with its disk."""
+        first, second = self._pick_two(name)
+        await self._kill(first)
+        await trio.sleep(10)
+        await self._kill(second)
+        await self._long_outage()
+        await self.cluster.start(second)
+        await self._idle()
+        self._set_aside(first, first + REPLACED_PEER_SUFFIX)
+        await self.cluster.replace(first)
+
+    async def _remove_at_once(self, name: str) -> None:
+        """A peer is removed right after its end, so no disk has a later sign of life of the others."""
+        name = self._pick_two(name)[0]
+        await self.cluster.add_peer(0)
+        await trio.sleep(2)
+        await self.rng.choice((self._kill, self._stop_cleanly))(name)
+        await trio.sleep(1)
+        self._set_aside(name, name + REMOVED_PEER_SUFFIX)
+        await self.cluster.remove_peer(name)
+        await self._idle()
+
+    async def _end_after_restart_of_survivor(self, leader: str) -> None:
+        """The last run of the only witness is too short to record that it has no leader."""
+        follower, survivor = (name for name in self.cluster.addresses(0) if name != leader)
+        await self._kill(leader)
+        await self._kill(follower)
+        await self._long_outage()
+        await self._kill(survivor)
+        await self.cluster.start(survivor)
+        await trio.sleep(1)
+        raise HistoryEnds
+
     def _set_aside(self, name: str, directory: str | None) -> None:
         """Keep a peer's disk under another name, as the commands do, or lose it."""
         for run in self.runs.values():
