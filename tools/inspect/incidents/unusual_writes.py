@@ -195,10 +195,14 @@ class _Burst:
         if not prefix or self.removed[None] or prefix in self.whole._removed_outside_spikes():
             return None
         # Many more deletes than usual under the queue's own prefix may be the accident.
-        usual = median(self.whole.keys_by_second.values()) * len(self.keys_by_second)
+        usual = self.whole._median_rate() * len(self.keys_by_second)
         if not self.removed.total() - self.removed[prefix] - usual < MIN_KEYS_FOR_INCIDENT <= self.removed[prefix]:
             return None
         return _Burst(self.requests, self.whole, prefix)
+
+    def _median_rate(self) -> float:
+        """Return the median number of keys per second, counting the seconds without a request too."""
+        return median(self.keys_by_second[second] for second in range(self.first_ms // 1000, self.last_ms // 1000 + 1))
 
     def may_include_usual_work(self) -> bool:
         """Return whether this is a spike, which has all the writes of its seconds, or is partly a queue."""
@@ -236,7 +240,7 @@ class _Burst:
         if sample.removed.total() < MIN_KEYS_FOR_INCIDENT or not sample.is_queue():
             return False
         # A few stray deletes in the sample do not make their prefix a queue.
-        queues = sample._queue_prefixes()
+        queues = {prefix for prefix in sample._queue_prefixes() if 2 * sample.removed[prefix] >= MIN_KEYS_FOR_INCIDENT}
         if None in queues:  # the queue's requests span several prefixes
             queues |= sample._top_prefixes() - sample.removed.keys()
         return self._lies_mostly_under(queues)

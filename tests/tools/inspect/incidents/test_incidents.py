@@ -265,6 +265,7 @@ def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_fo
     writes += every(1000, 30, lambda n: delete(range(40 * n, 40 * n + 40), b"job/"))
     # These are in the sample, and under the accident's prefix.
     writes += [(LATER + 28_010 - 1000 * n, delete([250 + n])) for n in range(strays)]
+    writes += [(LATER + 27_300 - n, load([5000 + 2 * n, 5001 + 2 * n])) for n in range(strays)]
     verdict = judge([write_group(tmp_path, [*FILLED, *writes, (LATER + 3010, delete(range(200)))])])
     report = VerdictWithMassWrites(verdict, traces_of(verdict))
     (limit,) = report.limits
@@ -281,6 +282,18 @@ def test_an_accident_of_several_seconds_is_undone_without_the_jobs_of_those_seco
     verdict = judge([write_group(tmp_path, writes)])
     (incident,) = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
     assert incident.keys == 1800 and "--prefix user/" in incident.undo
+
+
+@pytest.mark.medium
+def test_the_pauses_of_a_queue_count_for_its_usual_rate(tmp_path):
+    writes = every(1, 12, lambda n: load(range(300 * n, 300 * n + 300)), 10)
+    writes += [(30, load(range(9000, 9250), b"job/")), (LATER + 21_010, delete(range(9000, 9250), b"job/"))]
+    writes += every(5000, 16, lambda n: load(range(50 * n, 50 * n + 50), b"job/"), LATER - 500)
+    writes += every(5000, 16, lambda n: delete(range(50 * n, 50 * n + 50), b"job/"))
+    writes += every(500, 12, lambda n: delete(range(300 * n, 300 * n + 300)), LATER + 21_210)
+    verdict = judge([write_group(tmp_path, writes)])
+    (incident,) = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
+    assert incident.keys >= 3600 + 250 and "--prefix" not in incident.undo
 
 
 def test_deletes_of_different_keys_are_no_habit(tmp_path):
