@@ -218,10 +218,6 @@ def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bo
     return _OutageStart(max(left_ms, asked_ms, alive_ms), evidence, doubt)
 
 
-def _has_later_leader(group: GroupJournals, number: int) -> bool:
-    return any(later > number and term.leader is not None for later, term in group.terms.items())
-
-
 def _stopped_following_times(
     group: GroupJournals, log: PeerLog, number: int, trusts_crashes: bool
 ) -> tuple[float, float]:
@@ -253,8 +249,7 @@ def _stopped_following_times(
         if line.name == "pre-candidate":
             asked_ms, is_quiet_run = line.time_ms, False
         # A peer that restarts in an idle group saves nothing when it finds its leader. So it may have followed again,
-        # whatever its earlier runs say. They are used only if no later election bounds the outage, which would
-        # otherwise not be listed at all.
-        if line.name == "start" and is_quiet_run and _has_later_leader(group, number):
+        # whatever its earlier runs say.
+        if line.name == "start" and is_quiet_run:
             break
     return since_ms, asked_ms

@@ -144,10 +144,15 @@ def _may_have_left_before_outage(
     if run.restart_ms < inf:  # the disk was still a member when this run ended
         return run.restart_ms < gap.earliest_ms
     successors = [one for one in group.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation]
-    if successors:  # a dead disk is a member until it is replaced, however long that takes
-        return any(one.started_ms <= max(since_ms, gap.earliest_ms) for one in successors)
-    if run.alive_ms < gap.earliest_ms:
+    if any(one.started_ms <= max(since_ms, gap.earliest_ms) for one in successors):
         return True
+    if run.alive_ms < gap.earliest_ms:
+        # A dead disk is a member until it is replaced. But a disk between it and its known successor may be lost, so
+        # it is named only if the other peers do not explain the outage.
+        others = (one for one in down if one.disk.peer != disk.peer)
+        return not successors or _count_peers(others) >= group.blocking_voters
+    if successors:
+        return False
     # No journal has the time of a removal. The peer is left out if others that outlived it explain the outage.
     gone_ms = min(run.ended_by_ms, run.unreachable_ms)
     return _count_peers(one for one in down if one.alive_ms > gone_ms) >= group.blocking_voters

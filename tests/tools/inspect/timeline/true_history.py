@@ -419,16 +419,33 @@ class History:
         await self.cluster.remove_peer(name)
         await self._idle()
 
-    async def _end_after_restart_of_survivor(self, leader: str) -> None:
-        """The last run of the only witness is too short to record that it has no leader."""
-        follower, survivor = (name for name in self.cluster.addresses(0) if name != leader)
-        await self._kill(leader)
+    async def _restart_while_cut_off(self, name: str) -> None:
+        """An idle follower asks for votes in vain, and saves nothing when it finds its leader after a restart."""
+        follower = next(other for other in self.cluster.addresses(0) if other != name)
+        self.cluster.isolate(follower)
+        self._silent.add(follower)
+        await self._idle()
         await self._kill(follower)
+        self.cluster.heal()
+        await self.cluster.start(follower)
+
+    async def _replace_twice(self, name: str) -> None:
+        """The disk that the peer had during an outage is lost, and only the one before it is kept."""
+        follower, other = (other for other in self.cluster.addresses(0) if other != name)
+        await self._replace(follower)
+        await self.cluster.settle(0)
+        await trio.sleep(20)
+        await self._change()
+        await self._idle()
+        for one in (name, other):
+            await self._stop_cleanly(one)
         await self._long_outage()
-        await self._kill(survivor)
-        await self.cluster.start(survivor)
-        await trio.sleep(1)
-        raise HistoryEnds
+        for one in (name, other):
+            await self.cluster.start(one)
+        await self._idle()
+        await self._kill(follower)
+        self._set_aside(follower, None)
+        await self.cluster.replace(follower)
 
     def _set_aside(self, name: str, directory: str | None) -> None:
         """Keep a peer's disk under another name, as the commands do, or lose it."""
