@@ -16,7 +16,7 @@ from itertools import islice, pairwise
 from operator import itemgetter
 from os.path import commonprefix
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 from shardkv.shell import command
 from shardkv.tools.inspect.checks.incident import Incident
@@ -195,14 +195,16 @@ class _Burst:
         if not prefix or self.removed[None] or prefix in self.whole._removed_outside_spikes():
             return None
         # Many more deletes than usual under the queue's own prefix may be the accident.
-        usual = self.whole._median_rate() * len(self.keys_by_second)
+        usual = self.whole._usual_rate() * len(self.keys_by_second)
         if not self.removed.total() - self.removed[prefix] - usual < MIN_KEYS_FOR_INCIDENT <= self.removed[prefix]:
             return None
         return _Burst(self.requests, self.whole, prefix)
 
-    def _median_rate(self) -> float:
-        """Return the median number of keys per second, counting the seconds without a request too."""
-        return median(self.keys_by_second[second] for second in range(self.first_ms // 1000, self.last_ms // 1000 + 1))
+    def _usual_rate(self) -> float:
+        """Return the mean number of keys per second outside of the spikes. Seconds without a request count too."""
+        in_spikes = {second for spike in self.spikes for second in spike.keys_by_second}
+        seconds = range(self.first_ms // 1000, self.last_ms // 1000 + 1)
+        return mean(self.keys_by_second[second] for second in seconds if second not in in_spikes)
 
     def may_include_usual_work(self) -> bool:
         """Return whether this is a spike, which has all the writes of its seconds, or is partly a queue."""

@@ -274,14 +274,15 @@ def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_fo
 
 
 @pytest.mark.medium
-def test_an_accident_of_several_seconds_is_undone_without_the_jobs_of_those_seconds(tmp_path):
-    writes = every(1, 6, lambda n: load(range(300 * n, 300 * n + 300)), 10)
-    writes += every(1000, 30, lambda n: load(range(20 * n, 20 * n + 20), b"job/"), LATER - 500)
-    writes += every(1000, 30, lambda n: delete(range(20 * n, 20 * n + 20), b"job/"))
-    writes += every(1000, 6, lambda n: delete(range(300 * n, 300 * n + 300)), LATER + 5210)
+@pytest.mark.parametrize(("pause_ms", "jobs"), [(1000, 20), (3000, 50)])
+def test_an_accident_of_several_seconds_is_undone_without_the_jobs_of_those_seconds(tmp_path, pause_ms, jobs):
+    writes = every(1, 12, lambda n: load(range(300 * n, 300 * n + 300)), 10)
+    writes += every(pause_ms, 30, lambda n: load(range(jobs * n, jobs * n + jobs), b"job/"), LATER - 500)
+    writes += every(pause_ms, 30, lambda n: delete(range(jobs * n, jobs * n + jobs), b"job/"))
+    writes += every(500, 12, lambda n: delete(range(300 * n, 300 * n + 300)), LATER + 5210)
     verdict = judge([write_group(tmp_path, writes)])
     (incident,) = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
-    assert incident.keys == 1800 and "--prefix user/" in incident.undo
+    assert incident.keys == 3600 and "--prefix user/" in incident.undo
 
 
 @pytest.mark.medium
