@@ -148,8 +148,8 @@ def _may_have_left_before_outage(
         return True
     if run.alive_ms < gap.earliest_ms:
         # A dead disk is a member until it is replaced. But a disk between it and its known successor may be lost, so
-        # it is named only if the other peers do not explain the outage. Without a successor it may have been removed.
-        others = (one for one in down if one.disk.peer != disk.peer)
+        # it is named only if the other disks do not explain the outage. Without a successor it may have been removed.
+        others = (one for one in down if one.disk != disk)
         return not successors or _count_peers(others) >= group.blocking_voters
     if successors:
         return False

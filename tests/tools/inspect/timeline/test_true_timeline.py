@@ -25,9 +25,10 @@ SLACK_MS = 20
 SAMPLED_MS = SLACK_MS + 1000 * SAMPLE_S
 """The true outages are sampled."""
 IDLE_HEARTBEAT_MS = 1000
-IN_CI = (0, 2, 3, 22, 39, 162, 189, 193)
+IN_CI = (0, 2, 3, 22, 113, 39, 162, 189, 193)
 """The last four have a blackout: after a replacement (39), after a peer was cut off and restarted (162), after a
-removal (189), and before a replacement (193). In 22, a disk that restarted long before an outage was replaced."""
+removal (189), and before a replacement (193). In 22, a disk that restarted long before an outage was replaced. In 113,
+a new disk crashes soon after the replacement."""
 CRASHES_IN_CI = (1, 3, 5)
 
 
