@@ -13,16 +13,22 @@ from shardkv.tools.simulate.phases.two_operators import (
     choose_operator_drill,
 )
 from tests.mutants.operator_bugs import OPERATORS
+from tests.support.campaigns import CAMPAIGN
 from tests.tools.simulate.operator_drills import run_in_new_world
 
 pytestmark = pytest.mark.virtual
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=() if seed < 4 else CAMPAIGN) for seed in range(100)])
 @pytest.mark.parametrize("what", [RECOVERY_RACE_DRILL, GROUP_CHANGE_RACE_DRILL])
 def test_each_success_has_its_effect(what, seed):
     run_in_new_world(what, seed, tcp=seed == 3)
+
+
+@pytest.mark.slow
+def test_a_request_that_begins_after_the_last_cancel_is_cancelled_too():
+    run_in_new_world(RECOVERY_RACE_DRILL, 39)
 
 
 @pytest.mark.slow

@@ -107,8 +107,7 @@ class TwoOperators:
         await self._run_concurrently(*(partial(self._try_to_recover, rng.choice(copies)) for _ in range(2)))
         # A cancel must clear any half-finished recovery.
         if 2 in (await self._deployment.controller_client().query(deadline_s=None)).groups:
-            await self._cancel()
-            await self._until_no_change_runs()
+            await self._cancel_each_change()
         for copy in rng.sample(copies, len(copies)):
             with suppress(Refused):
                 await self._recover(copy, trio.lowlevel.checkpoint)
@@ -123,10 +122,21 @@ class TwoOperators:
             if rng.random() < 0.3:
                 await self._cancel()
 
-    async def _cancel(self) -> None:
+    async def _cancel(self) -> int:
+        """Run `ctrl cancel`. Return the number of the cancelled change, or 0 if none had begun."""
         self._cancelled = True
         with suppress(Refused):
-            await self._deployment.controller_client().cancel(deadline_s=None)
+            return await self._deployment.controller_client().cancel(deadline_s=None)
+        return 0
+
+    async def _cancel_each_change(self) -> None:
+        """Cancel each change once, until none runs."""
+        cancelled = await self._cancel()
+        while (running := (await self._deployment.controller_client().routing(deadline_s=None)).next) is not None:
+            # An interrupted operator's request may have waited in the queue, and begun only after the cancel.
+            if running.num > cancelled:
+                cancelled = await self._cancel()
+            await trio.sleep(POLL_S)
 
     async def _recover(self, copy: SourceAndValue, question: Callable[[], Awaitable[None]]) -> None:
         (source, value), control, announced = copy, self._deployment.controller_client(), self._written
