@@ -54,6 +54,7 @@ class TwoOperators:
         world._disk_conditions = DiskConditions()
         # Sometimes use the last feature level at which the cluster does not store the arguments of a recovery.
         level = self._rng.choice((features.STORED_ADMIN_REQUESTS - 1, HIGHEST_LEVEL, HIGHEST_LEVEL, HIGHEST_LEVEL))
+        self._stores_requests = level >= features.STORED_ADMIN_REQUESTS
         cluster = SimCluster(world, replicas=1, shards=SHARDS, service=True, level=level)
         self._deployment = Deployment(beside, self._rng, cluster, first_machine=1000)
         self._kv = cluster.client()
@@ -107,7 +108,7 @@ class TwoOperators:
         await self._run_concurrently(*(partial(self._try_to_recover, rng.choice(copies)) for _ in range(2)))
         # A cancel must clear any half-finished recovery.
         if 2 in (await self._deployment.controller_client().query(deadline_s=None)).groups:
-            await self._cancel_each_change()
+            await self._cancel_and_wait()
         for copy in rng.sample(copies, len(copies)):
             with suppress(Refused):
                 await self._recover(copy, trio.lowlevel.checkpoint)
@@ -129,12 +130,13 @@ class TwoOperators:
             return await self._deployment.controller_client().cancel(deadline_s=None)
         return 0
 
-    async def _cancel_each_change(self) -> None:
-        """Cancel each change once, until none runs."""
+    async def _cancel_and_wait(self) -> None:
+        """Cancel, and wait until no change runs."""
         cancelled = await self._cancel()
         while (running := (await self._deployment.controller_client().routing(deadline_s=None)).next) is not None:
-            # An interrupted operator's request may have waited in the queue, and begun only after the cancel.
-            if running.num > cancelled:
+            # An interrupted operator's request may have waited in the queue, and begun only after the cancel. A stored
+            # request must not do that, because the cancel finds it at any stage.
+            if running.num > cancelled and not self._stores_requests:
                 cancelled = await self._cancel()
             await trio.sleep(POLL_S)
 
