@@ -149,7 +149,7 @@ def _may_have_left_before_outage(
     if run.alive_ms < gap.earliest_ms:
         # A dead disk is a member until it is replaced. But a disk between it and its known successor may be lost, so
         # it is named only if the other disks do not explain the outage. Without a successor it may have been removed.
-        others = (one for one in down if one.disk != disk)
+        others = (one for one in down if one.disk.peer != disk.peer or one in successors)
         return not successors or _count_peers(others) >= group.blocking_voters
     if successors:
         return False

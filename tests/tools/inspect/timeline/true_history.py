@@ -397,8 +397,14 @@ class History:
         await self.cluster.remove_peer(name)
 
     async def _replace_after_outage(self, name: str) -> None:
-        """One peer has long been dead when a second one dies. Only the second comes back with its disk."""
+        """One peer has long been dead when a second one dies. Only the second comes back with its disk. The first has
+        been replaced before."""
         first, second = self._pick_two(name)
+        await self._kill(first)
+        self._set_aside(first, f"{first}.1{REPLACED_PEER_SUFFIX}")
+        await self.cluster.replace(first)
+        await self.cluster.settle(0)
+        await self._idle()
         await self._kill(first)
         await trio.sleep(10)
         await self._kill(second)
