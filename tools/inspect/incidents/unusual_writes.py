@@ -247,10 +247,10 @@ class _Burst:
             queues |= sample._top_prefixes() - sample.removed.keys()
         return self._lies_mostly_under(queues)
 
-    def _top_prefixes(self) -> set[bytes]:
+    def _top_prefixes(self) -> set[bytes | None]:
         return {_first_key_segment(key) for _, one in self.requests for key in (one.lowest, one.highest)}
 
-    def _lies_mostly_under(self, prefixes: Container[bytes]) -> bool:
+    def _lies_mostly_under(self, prefixes: Container[bytes | None]) -> bool:
         """Return whether the requests that begin or end outside these top prefixes are too few for an incident."""
         elsewhere = sum(
             one.keys
