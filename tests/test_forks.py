@@ -61,6 +61,17 @@ def test_a_fork_is_a_child_with_its_own_session_descriptors_and_signals(tmp_path
     assert process.returncode == -signal.SIGKILL
 
 
+def test_a_fork_has_the_signal_mask_of_its_caller(tmp_path):
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    try:
+        process = loading(tmp_path)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    with process:
+        assert is_fork(process.pid)
+        assert f"SigBlk:\t{1 << (signal.SIGUSR1 - 1):016x}" in Path(f"/proc/{process.pid}/status").read_text()
+
+
 @pytest.mark.parametrize("what", ["variable", "umask", "signal", "module", "option"])
 def test_a_start_that_would_be_different_is_real(what, tmp_path, request, monkeypatch):
     command = [sys.executable, "-B", "-m", "shardkv"] if what == "option" else SHARDKV

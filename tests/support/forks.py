@@ -30,7 +30,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -80,6 +80,7 @@ class ForkRequest(NamedTuple):
     """The descriptors that the program has."""
     new_session: bool
     starts_others: bool
+    blocked_signals: Sequence[int] = ()
 
 
 def inherited_state(environment: Mapping[str, str]) -> list[object]:
@@ -93,7 +94,6 @@ def inherited_state(environment: Mapping[str, str]) -> list[object]:
         (me / "limits").read_text(),
         [(me / "ns" / kind).readlink() for kind in ("mnt", "net", "pid_for_children", "user", "uts")],
         [number for number in signal.Signals if signal.getsignal(number) is signal.SIG_IGN],
-        signal.pthread_sigmask(signal.SIG_BLOCK, []),
         os.getpriority(os.PRIO_PROCESS, 0),
         os.getpgrp(),
     ]
@@ -204,8 +204,9 @@ class PopenForker:
             return None
         starts_others = program == BUILDER or (program in COMMANDS and not STARTING_OTHERS.isdisjoint(words[:1]))
         path += python_path(environment)
+        blocked = sorted(signal.pthread_sigmask(signal.SIG_BLOCK, []))
         request = ForkRequest(
-            program, words, path, environment, [*descriptors], given["start_new_session"], starts_others
+            program, words, path, environment, [*descriptors], given["start_new_session"], starts_others, blocked
         )
         try:
             return self._send(json.dumps(request).encode(), [place, *descriptors.values()])

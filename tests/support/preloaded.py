@@ -56,8 +56,9 @@ def serve(caller: socket.socket) -> ForkRequest:
                 os.close(descriptor)
     os.close(tell_adopted)
     os.read(adopted, 1)  # some programs ask for their parent, to end with it
-    signal.signal(signal.SIGINT, interrupt)
     request = ForkRequest(*json.loads(message))
+    signal.pthread_sigmask(signal.SIG_SETMASK, request.blocked_signals)
+    signal.signal(signal.SIGINT, interrupt)
     set_up_fork(request, descriptors)
     return request
 
