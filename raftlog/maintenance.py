@@ -23,7 +23,7 @@ from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.journal_lines import COMPACTED_LINE_PREFIX
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.observer import Observer
-from shardkv.raftlog.rsm import FLUSH_STEP, Rsm
+from shardkv.raftlog.rsm import FLUSH_STATE_STEP, Rsm
 from shardkv.raftlog.storage import (
     JournalRecord,
     write_compaction,
@@ -134,7 +134,7 @@ class Maintenance:
 
         def done() -> None:
             if self.observer is not None:
-                self.observer.committed(FLUSH_STEP)
+                self.observer.committed(FLUSH_STATE_STEP)
             self.compact()
             self._node.wake()
             on_done()

@@ -51,7 +51,7 @@ from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.overlay import Layers, Overlay
 
-FLUSH_STEP = durable_step("flush", "applied entries are written to state/")
+FLUSH_STATE_STEP = durable_step("flush", "applied entries are written to state/")
 
 STATE_HASH_INTERVAL_ENTRIES = 256
 """Peers compare the hashes of their states at each log index that is a multiple of this number."""
@@ -293,7 +293,7 @@ class Rsm:
                 self.on_state_hash(applied, state_hash)
             on_done()
 
-        self.writer.submit(job, done, FLUSH_STEP)
+        self.writer.submit(job, done, FLUSH_STATE_STEP)
         return True
 
     # --- snapshots --------------------------------------------------------------------------------------------------

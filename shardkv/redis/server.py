@@ -142,7 +142,8 @@ class _LocalRequest:
         """See `Request.rest`. There are no limits here."""
 
     def postpone(self, again: Callable[[], None]) -> bool:
-        """Decline: a connection has one such request at a time."""
+        """Return False, so the request is never delayed until the client has read earlier replies. A Redis connection
+        has only one such request at a time, so its replies cannot pile up."""
         return False
 
 

@@ -82,7 +82,7 @@ VERBS = {
     "verify": Verb("disk.verify:verify"),
     "shape": Verb("disk.read_facts:read_log_shape"),
     "survey": Verb("disk.read_facts:read_facts"),
-    "sketch": Verb("queries.event_trace:digest_rows"),
+    "sketch": Verb("queries.event_trace:log_sketch_rows"),
     "trace": Verb("queries.event_trace:read_event_trace"),
     "traces": Verb("queries.event_trace:read_event_traces", over_network=False),
     "get": Verb("disk.stored_state:get"),

@@ -306,7 +306,7 @@ def _start_renewed_controllers_advice(situation: Situation) -> OperatorStep | No
 def _renew_controllers_step(situation: Situation) -> OperatorStep:
     """Advise `shardkv ctrl renew` for controllers without a majority. A surviving controller keeps its address, so that
     clients and returning machines can find the new controllers."""
-    blocked = _why_blocked(situation, 0)
+    blocked = _why_group_cannot_serve(situation, 0)
     text = blocked or "the controllers have no majority. If their peers can start from their own disks, start them"
     text += ". "
     if not situation.local:
@@ -366,7 +366,7 @@ def _recovery_advice(situation: Situation, lost: frozenset[int]) -> OperatorStep
         return OperatorStep("recover", ". ".join(texts), [*_stop_commands(situation, lost), again])
 
     # For groups that are only down, say whether starting their peers can still help.
-    blocked = {gid: why for gid in sorted(lost - waiting) if (why := _why_blocked(situation, gid))}
+    blocked = {gid: why for gid in sorted(lost - waiting) if (why := _why_group_cannot_serve(situation, gid))}
     texts += blocked.values()
     if unsure := lost - waiting - set(blocked):
         texts.append(f"{_format_groups(unsure)}: no majority. If the peers can start from their own disks, start them")
@@ -414,7 +414,7 @@ def _recovery_sources(situation: Situation, lost: frozenset[int]) -> tuple[list[
     ]
 
 
-def _why_blocked(situation: Situation, gid: int) -> str:
+def _why_group_cannot_serve(situation: Situation, gid: int) -> str:
     """Explain why this group cannot serve even if its peers run; "" if it may."""
     if gid in situation.stateless:
         return (

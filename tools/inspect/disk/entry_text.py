@@ -72,7 +72,7 @@ _EXPIRE_CONDITION_TEXTS = {
     IF_EXPIRY_LATER: "that is later",
     IF_EXPIRY_EARLIER: "that is earlier",
 }
-CHUNK_ROW_PREFIX = b"\0"
+CHUNK_KEY_ROW_TAG = b"\0"
 """The first byte of a row's name in a chunk of a shard."""
 MAX_LISTED_TXN_KEYS = 3
 """In the history of one key, a transaction's other keys are named if it has at most this many keys."""
@@ -348,7 +348,7 @@ def _format_chunk(entries: bytes) -> str:
         names = [name for name, _ in decode_entries(entries)]
     except CodecError:
         return "a part that cannot be decoded"
-    keys = sum(name.startswith(CHUNK_ROW_PREFIX) for name in names)
+    keys = sum(name.startswith(CHUNK_KEY_ROW_TAG) for name in names)
     # The controller sends an empty chunk as a probe, to learn where the copy stands.
     if not names:
         return "how much has arrived?"
@@ -359,7 +359,7 @@ def _format_live_copy_row(chunk: LiveChunk, key: bytes) -> str | None:
     from shardkv.machine.versioned import version_of
 
     try:
-        payload = dict(decode_entries(chunk.patches) + decode_entries(chunk.entries)).get(CHUNK_ROW_PREFIX + key)
+        payload = dict(decode_entries(chunk.patches) + decode_entries(chunk.entries)).get(CHUNK_KEY_ROW_TAG + key)
         what = f"version {version_of(b'', key, payload)} of this key" if payload else "this key's removal"
     except (CodecError, CorruptRecord):
         return None

@@ -73,7 +73,7 @@ def trace_header(peer: OpenPeer) -> Row:
 # --- the sketch ------------------------------------------------------------------------------------------------------
 
 
-def digest_rows(directory: Path) -> Iterator[Row]:
+def log_sketch_rows(directory: Path) -> Iterator[Row]:
     """Yield a header, and then batches of [index, term, digest, kind, voters] for the entries of the log in
     `directory`.
 

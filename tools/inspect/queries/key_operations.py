@@ -22,7 +22,12 @@ from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.inspect.disk.entry_json import DecodedOperation, DisplayStyle, decoded_operation, describe_operation
 from shardkv.tools.inspect.disk.entry_source import EntrySource
-from shardkv.tools.inspect.disk.entry_text import CHUNK_ROW_PREFIX, EntryFormatter, executed_txn_steps, outcome_for_keys
+from shardkv.tools.inspect.disk.entry_text import (
+    CHUNK_KEY_ROW_TAG,
+    EntryFormatter,
+    executed_txn_steps,
+    outcome_for_keys,
+)
 from shardkv.tools.inspect.disk.lazy_replay import NeedsAllShards, Replay
 from shardkv.tools.inspect.disk.operation_effects import apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
@@ -332,7 +337,7 @@ class _KeyTracker:
             # A live copy also carries patches, for rows that have changed since they were copied.
             parts = (command.patches, command.entries) if isinstance(command, LiveChunk) else (command.entries,)
             try:
-                return any(name == CHUNK_ROW_PREFIX + self.key for part in parts for name, _ in decode_entries(part))
+                return any(name == CHUNK_KEY_ROW_TAG + self.key for part in parts for name, _ in decode_entries(part))
             except CodecError:  # nothing shows that it has the key
                 return False
         # `replay_entry` reports an expiry only if it hits this key. A NOTE only prepares a live copy, and stores

@@ -561,7 +561,7 @@ def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHis
     for record, committed in sorted(writes, key=lambda write: write[1] != "yes"):
         # `next` posts a change, which is shown even while in doubt. `current` puts it in force, but only if committed.
         if record.record == "next":
-            _add_posted_config(record, configs, committed == "yes")
+            _apply_write_of_next_change(record, configs, committed == "yes")
         elif record.record == "current" and committed == "yes":
             _add_current_config(
                 record, configs.setdefault(record.num, replace(configuration_from_record(record), source="log"))
@@ -642,7 +642,7 @@ def _stored_configs(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
             yield config
 
 
-def _add_posted_config(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
+def _apply_write_of_next_change(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
     """Update `configs` for a write of the record `next`, which either posts a change or records a later step of it. The
     log may begin after the post."""
     config = configs.setdefault(record.num, configuration_from_record(record, committed))

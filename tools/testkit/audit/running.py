@@ -19,7 +19,7 @@ from typing import NamedTuple
 from shardkv.raftlog.messages import AppendReply, Envelope, HeartbeatReply, RequestVote, SnapshotReply, VoteReply
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import read_initial_state
-from shardkv.raftlog.rsm import FLUSH_STEP, Rsm
+from shardkv.raftlog.rsm import FLUSH_STATE_STEP, Rsm
 from shardkv.raftlog.snapshot import SWITCH_SLOT_STEP
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
@@ -115,11 +115,11 @@ class RunningPeerAuditor:
         rows = [
             (table, *row) for table, layer in layers for row in islice(layer.writes.items(), MAX_AUDITED_ROWS_PER_TABLE)
         ]
-        self._storing[FLUSH_STEP] = _PendingWrite(facts, rows)
+        self._storing[FLUSH_STATE_STEP] = _PendingWrite(facts, rows)
         # Only a simulated disk is sure to have the old state still.
         if self._trial_start is not None and state_hash and self._is_sampled("replay"):
             self._check_unless_long_log(
-                "states", f"at {FLUSH_STEP.begin.name} and a replay", self._replay_differences(facts)
+                "states", f"at {FLUSH_STATE_STEP.begin.name} and a replay", self._replay_differences(facts)
             )
 
     def installing(self, at: LogId, membership: Membership, state_hash: bytes, time_ms: int) -> None:
@@ -134,7 +134,7 @@ class RunningPeerAuditor:
             return
         if live.log.base.index < live.durability.stable <= live.log.last.index:
             self._highest = max(self._highest, live.stable_id())
-        is_replaced = step is FLUSH_STEP and (live.installing is not None or live.needs_snapshot)
+        is_replaced = step is FLUSH_STATE_STEP and (live.installing is not None or live.needs_snapshot)
         if (storing := self._storing.pop(step, None)) and not is_replaced:
             self._check("states", moment, self._state_differences(storing))
         # Only the real start can read a half-installed snapshot. The installation's last commit is checked in any case.

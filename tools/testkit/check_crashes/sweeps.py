@@ -30,7 +30,7 @@ SWALLOWED_ERROR_HINT = (
     "or use `acknowledge`."
 )
 CALLS_DIFFER_REMARK = "some calls, because the file calls differ from run to run"
-ATEXIT_OUTSIDE_CHANGE_REMARK = "an atexit handler changed something outside of the folder, which is not undone"
+ATEXIT_WROTE_OUTSIDE_FOLDER_REMARK = "an atexit handler changed something outside of the folder, which is not undone"
 
 
 class FailedState(NamedTuple):
@@ -245,7 +245,7 @@ class InterruptOrDiskFullSweep(BaseSweep):
             self._gaps |= faulted_run.gaps
             self._has_threads |= faulted_run.has_threads
             if faulted_run.parser.changes_outside_at_exit():
-                self._remarks.add(ATEXIT_OUTSIDE_CHANGE_REMARK)
+                self._remarks.add(ATEXIT_WROTE_OUTSIDE_FOLDER_REMARK)
             if not faulted_run.injector.faulted_call:
                 if not faulted_run.injector.gaps:
                     self._gaps.add(CALLS_DIFFER_REMARK)

@@ -37,7 +37,7 @@ NO_FILE_CHANGED_MESSAGE = (
     "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
     "Give it relative paths, or pass the folder of its files as `folder=`."
 )
-USE_FOLDER_HINT = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
+PASS_FOLDER_HINT = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
 EMPTY_FOLDER_HINT = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
 TRY_KILLS_ALONE_HINT = 'test a kill alone, with `folder=` and kinds="kill".'
 MAX_WATCHED_MODULE_OBJECTS = 5000
@@ -80,7 +80,7 @@ def check_in_process(
     if test.vacuous_check_reason and not sweep.failures and not sweep.problem:
         if strict:
             raise NotSimulated(
-                f"check_crashes: {test.vacuous_check_reason}. {READ_FROM_DISK_HINT} {NOT_STRICT_HINT} {USE_FOLDER_HINT}"
+                f"check_crashes: {test.vacuous_check_reason}. {READ_FROM_DISK_HINT} {NOT_STRICT_HINT} {PASS_FOLDER_HINT}"
             )
         warnings.warn(f"check_crashes: {test.vacuous_check_reason}", stacklevel=3)
     active.summaries.append((sweep.summary(), sweep.is_exhaustive and not sweep.failures))
@@ -216,11 +216,11 @@ class _CrashTest:
                 if error._is_about_memory:
                     error.add_note("To tell the check what was acknowledged, use a list that is local to the test.")
                 error.add_note(NOT_STRICT_HINT)
-            error.add_note(USE_FOLDER_HINT)
+            error.add_note(PASS_FOLDER_HINT)
             raise
         except Exception as error:  # tidy: it only adds advice
             if NEEDS_ASYNCIO_HINT in (notes := getattr(error, "__notes__", [])):
-                notes[notes.index(NEEDS_ASYNCIO_HINT)] = f"asyncio needs `folder=`: {USE_FOLDER_HINT}"
+                notes[notes.index(NEEDS_ASYNCIO_HINT)] = f"asyncio needs `folder=`: {PASS_FOLDER_HINT}"
             elif self.began_empty or isinstance(error, FileNotFoundError):
                 error.add_note(EMPTY_FOLDER_HINT)
             raise

@@ -179,6 +179,6 @@ def test_an_exit_handler_that_writes_elsewhere_gets_only_a_remark(sweep, tmp_pat
         atexit.register((tmp_path / "history").write_text, "bye")
         rename(NEW)
 
-    assert sweeps.ATEXIT_OUTSIDE_CHANGE_REMARK in sweep(
+    assert sweeps.ATEXIT_WROTE_OUTSIDE_FOLDER_REMARK in sweep(
         lambda: rename(OLD), action, lambda: from_json() in (OLD, NEW), runs=1
     )

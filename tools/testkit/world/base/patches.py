@@ -200,8 +200,8 @@ _NO_THREADS_HINT = (
     "To test only the files of a threaded program, call check_crashes(..., folder=tmp_path) outside of a world"
 )
 NO_PROCESSES_HINT = "run the other program as a host of its own, or start it before the world"
-_thread_or_process_starter: Any
-for _thread_or_process_starter in (
+_function_to_refuse: Any
+for _function_to_refuse in (
     _thread.start_new_thread,
     os.fork,
     os.forkpty,
@@ -209,15 +209,15 @@ for _thread_or_process_starter in (
     os.posix_spawnp,
     os.system,
 ):
-    _refusal_hint = _NO_THREADS_HINT if _thread_or_process_starter is _thread.start_new_thread else NO_PROCESSES_HINT
-    REPLACED_FUNCTIONS[id(_thread_or_process_starter)] = (
-        _thread_or_process_starter,
-        refusing_stub(_thread_or_process_starter, f"{_thread_or_process_starter.__name__}()", _refusal_hint),
+    _refusal_hint = _NO_THREADS_HINT if _function_to_refuse is _thread.start_new_thread else NO_PROCESSES_HINT
+    REPLACED_FUNCTIONS[id(_function_to_refuse)] = (
+        _function_to_refuse,
+        refusing_stub(_function_to_refuse, f"{_function_to_refuse.__name__}()", _refusal_hint),
     )
-_thread_or_process_starter = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
-REPLACED_FUNCTIONS[id(_thread_or_process_starter)] = (
-    _thread_or_process_starter,
-    refusing_stub(_thread_or_process_starter, "a real thread", "write trio.to_thread.run_sync where it is called"),
+_function_to_refuse = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
+REPLACED_FUNCTIONS[id(_function_to_refuse)] = (
+    _function_to_refuse,
+    refusing_stub(_function_to_refuse, "a real thread", "write trio.to_thread.run_sync where it is called"),
 )
 
 REPLACED_ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
