@@ -28,7 +28,7 @@ from shardkv.ctrler.methods import (
     checked_text,
 )
 from shardkv.ctrler.request_types import (
-    Addresses,
+    PeerAddressesByGid,
     RecoveryOrder,
     RecoveryRequest,
 )
@@ -103,7 +103,7 @@ class Overview(NamedTuple):
     may make it."""
     source: str
     """The name of the backup if a restore is unfinished, otherwise empty."""
-    peers: Addresses
+    peers: PeerAddressesByGid
     """The last reported addresses of the members.
 
     Controllers without a configuration list the groups that have called them and said that they once held shards.
@@ -127,7 +127,7 @@ def checked_repair(value: Any) -> Repair:
 
 # --- the client ------------------------------------------------------------------------------------------------------
 
-DEADLINE_S = 10.0
+CALL_DEADLINE_S = 10.0
 """The default deadline of a call that is not a change."""
 CHANGE_DEADLINE_S = 60.0
 """The default deadline of a change."""
@@ -199,7 +199,7 @@ def _decode_status(reply: Reply) -> dict[str, Any]:
     return status
 
 
-def recoveries_in(status: Mapping[str, Any]) -> list[RecordedRecovery]:
+def recoveries_in_status(status: Mapping[str, Any]) -> list[RecordedRecovery]:
     """Return the recoveries in a result of `ControllerClient.status`; none if that release does not report them."""
     rows = (checked_array(row, 3) for row in checked_array(status.get("recoveries", [])))
     return [RecordedRecovery(checked_recovery_request(asked), num, done) for asked, num, done in rows]
@@ -213,7 +213,7 @@ def _change_to_cancel(status: Mapping[str, Any]) -> bytes | int:
     """
     if status["next"] != status["current"]:
         return int(status["next"])
-    unfinished = [recovery.asked.id for recovery in recoveries_in(status) if not recovery.done]
+    unfinished = [recovery.asked.id for recovery in recoveries_in_status(status) if not recovery.done]
     if len(unfinished) != 1:
         several = ", and several recoveries are unfinished: name a request that `shardkv ctrl status` shows"
         raise Refused("no change runs" + (several if unfinished else ""))
@@ -287,14 +287,14 @@ class ControllerClient:
             method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
         )
 
-    async def routing(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> Routing:
+    async def routing(self, num: int | None = None, *, deadline_s: float | None = CALL_DEADLINE_S) -> Routing:
         """Return the current configuration, the next one while a change runs, and the groups' addresses.
 
         With `num`, return the configuration of that number instead, or raise `NoKey`.
         """
         return decode_routing_reply(await self._call(ControllerMethod.QUERY, [num], QUERY_REPLY_FIELDS, deadline_s))
 
-    async def query(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> ShardConfig:
+    async def query(self, num: int | None = None, *, deadline_s: float | None = CALL_DEADLINE_S) -> ShardConfig:
         """Return the current configuration, or the one with the number `num`. Raises `NoKey` if there is none with this
         number."""
         return (await self.routing(num, deadline_s=deadline_s)).current
@@ -352,7 +352,7 @@ class ControllerClient:
         return version_number_of(reply)
 
     async def cancel(
-        self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = DEADLINE_S
+        self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = CALL_DEADLINE_S
     ) -> int:
         """Cancel the change with the id `request`, whether it runs or waits. A change that has ended stays as it is.
 
@@ -369,26 +369,26 @@ class ControllerClient:
         return version_number_of(await self._call(ControllerMethod.CANCEL, [wanted, accept_loss], 1, deadline_s))
 
     async def request_state(
-        self, request: bytes, *, deadline_s: float | None = DEADLINE_S
+        self, request: bytes, *, deadline_s: float | None = CALL_DEADLINE_S
     ) -> tuple[RequestState, int, str]:
         """Return the state of a requested change, its number (0 if it has none), and the reason if it was cancelled."""
         return _decode_request_state(await self._call(ControllerMethod.REQUEST, [request], 3, deadline_s))
 
-    async def forget(self, gid: int, *, deadline_s: float | None = DEADLINE_S) -> None:
+    async def forget(self, gid: int, *, deadline_s: float | None = CALL_DEADLINE_S) -> None:
         """Stop the cleanup at a group that has left and is gone forever. Raises `Refused` if it is still a member."""
         await self._call(ControllerMethod.FORGET, [gid], 0, deadline_s)
 
-    async def tokens(self, *, deadline_s: float | None = DEADLINE_S) -> tuple[Grant, ...]:
+    async def tokens(self, *, deadline_s: float | None = CALL_DEADLINE_S) -> tuple[Grant, ...]:
         """List the access tokens that the cluster accepts, each with its name, role and hash, but not the token
         itself."""
         return decode_grants_reply(await self._call(ControllerMethod.TOKENS, [], 1, deadline_s))
 
-    async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = DEADLINE_S) -> None:
+    async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = CALL_DEADLINE_S) -> None:
         """Make the cluster accept an access token. Only its hash is sent. Raises `Refused` if another token has the
         name."""
         await self._call(ControllerMethod.GRANT, [name, token.verifier, int(role)], 0, deadline_s)
 
-    async def withdraw(self, name: str, *, deadline_s: float | None = DEADLINE_S) -> None:
+    async def withdraw(self, name: str, *, deadline_s: float | None = CALL_DEADLINE_S) -> None:
         """Make the cluster refuse the named access token from now on. Raises `Refused` if there is no such token."""
 
         async def exists() -> bool:
@@ -401,13 +401,13 @@ class ControllerClient:
             if not existed or await exists():  # otherwise the first reply was lost, and the repeat found nothing
                 raise
 
-    async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
+    async def status(self, *, deadline_s: float | None = CALL_DEADLINE_S) -> dict[str, Any]:
         """Return the progress of the changes and of the cleanup. The docstring of `shardkv.ctrler.methods` lists the
         keys, under STATUS."""
         return _decode_status(await self._call(ControllerMethod.STATUS, [], 1, deadline_s))
 
     async def history(
-        self, first: int = 1, last: int | None = None, *, deadline_s: float | None = DEADLINE_S
+        self, first: int = 1, last: int | None = None, *, deadline_s: float | None = CALL_DEADLINE_S
     ) -> list[PastConfig]:
         """Return the configurations `first` to `last`, the oldest first. None stands for the current one."""
         end = (await self.status(deadline_s=deadline_s))["current"] if last is None else last
@@ -417,7 +417,7 @@ class ControllerClient:
             history += _decode_history(await self._call(ControllerMethod.HISTORY, args, 1, deadline_s))
         return history
 
-    async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = DEADLINE_S) -> None:
+    async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = CALL_DEADLINE_S) -> None:
         """Tell the controllers where peers of the group `gid` listen. `names` maps each peer's name to its address."""
         await self._call(ControllerMethod.REPORT, [gid, dict(names)], 0, deadline_s)
 
@@ -436,7 +436,10 @@ async def upgrade_cluster_level(
 
 
 async def rebuild(
-    client: ControllerClient, groups: Addresses, lost: Sequence[int], deadline_s: float | None = CHANGE_DEADLINE_S
+    client: ControllerClient,
+    groups: PeerAddressesByGid,
+    lost: Sequence[int],
+    deadline_s: float | None = CHANGE_DEADLINE_S,
 ) -> int:
     """Ask for a rebuild, and return the number of the new configuration.
 
@@ -449,7 +452,9 @@ async def rebuild(
     )
 
 
-async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> tuple[list[Repair], set[int]]:
+async def fetch_repairs(
+    client: ControllerClient, deadline_s: float | None = CALL_DEADLINE_S
+) -> tuple[list[Repair], set[int]]:
     """Return the posted repairs, the oldest first, and the retired groups. An earlier release reports none."""
     reply = decode_reply(await client._ask(ControllerMethod.REPAIRS, [], deadline_s), 2)
     if reply.code is Code.BAD_REQUEST:  # controllers of an earlier release lack this method
@@ -461,7 +466,7 @@ async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_
     )
 
 
-async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> Overview:
+async def fetch_overview(client: ControllerClient, deadline_s: float | None = CALL_DEADLINE_S) -> Overview:
     """Return the controllers' `Overview`, which is empty if their release lacks it. Raises `Unavailable` or
     `Refused`."""
     reply = decode_reply(await client._ask(ControllerMethod.OVERVIEW, [], deadline_s), 4)
@@ -474,7 +479,7 @@ async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE
     return Overview(checked_text(pending), checked_text(source), checked_peer_addresses_by_gid(peers), gids)
 
 
-async def retire(
+async def retire_groups(
     client: ControllerClient,
     gids: Sequence[int],
     arrived: Sequence[tuple[int, int]],
@@ -489,11 +494,11 @@ async def retire(
         ControllerMethod.RETIRE,
         [list(gids), [list(move) for move in arrived], *([asked] if asked else [])],
         0,
-        DEADLINE_S,
+        CALL_DEADLINE_S,
     )
 
 
-async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes) -> int:
+async def recover_groups(client: ControllerClient, order: RecoveryOrder, request: bytes) -> int:
     """Ask for a recovery of retired groups, and return the number of the new configuration. Raises `Refused`.
 
     The call waits without a deadline until the recovery has ended, so another task must send the shards to their
@@ -509,7 +514,8 @@ async def recover(client: ControllerClient, order: RecoveryOrder, request: bytes
 async def forward_command_to_group(
     client: ControllerClient, gid: int, command: bytes, deadline_s: float | None, attempt_s: float
 ) -> list[Any]:
-    """Send an encoded command to a group through the controllers (see `PassOn`), and return the undecoded reply.
+    """Send an encoded command to a group through the controllers (see `ForwardCommand`), and return the undecoded
+    reply.
 
     `attempt_s` limits the wait for one controller. Raises `Unavailable` after `deadline_s` seconds.
     """
@@ -518,21 +524,21 @@ async def forward_command_to_group(
     )
 
 
-async def cluster_level(client: ControllerClient) -> int:
+async def fetch_cluster_level(client: ControllerClient) -> int:
     """Return the cluster's feature level. Raises `Unavailable` if no controller answers."""
-    return level_in(await client._ask(Method.PEER_INFO, [], DEADLINE_S))
+    return level_in(await client._ask(Method.PEER_INFO, [], CALL_DEADLINE_S))
 
 
-async def cluster_id(client: ControllerClient) -> bytes:
+async def fetch_cluster_id(client: ControllerClient) -> bytes:
     """Return the cluster's id. Raises `Unavailable` if no controller answers, and `CodecError` for an invalid id."""
-    match await client._group.call(Method.PEER_INFO, [], deadline_s=DEADLINE_S):
+    match await client._group.call(Method.PEER_INFO, [], deadline_s=CALL_DEADLINE_S):
         case [Code.OK, {"cluster": str(text)}]:
             with suppress(ValueError):
                 return bytes.fromhex(text)
     raise CodecError("a controller does not name its cluster")
 
 
-def _encode_peer_addresses_by_gid(groups: Addresses) -> list[list[Any]]:
+def _encode_peer_addresses_by_gid(groups: PeerAddressesByGid) -> list[list[Any]]:
     return [[gid, dict(names)] for gid, names in sorted(groups.items())]
 
 

@@ -19,10 +19,10 @@ from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.fan_out import run_all_until_error
 from shardkv.ctrler.first_change import wait_until_groups_shown_unused
-from shardkv.ctrler.groups import RetiredGroup, shards_in_state
+from shardkv.ctrler.groups import RetiredGroup, fetch_shards_in_state
 from shardkv.ctrler.move_types import MOVE_ERRORS, ChangeOutdated, Move, MoveStep, UnexpectedReply
 from shardkv.ctrler.moves import Mover
-from shardkv.ctrler.repairs import Repairs, skip_versions
+from shardkv.ctrler.repairs import Repairs, raise_shard_version_floor
 from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused, Unavailable
@@ -60,7 +60,7 @@ class ChangeProgress:
         self._warn(f"change {num}: shard {shard} is frozen for the rest of its copy, because {why}")
 
 
-class Attempt:
+class ChangeAttempt:
     """One attempt to move all shards of a change.
 
     First call the method that fits the change: `move_shards`, `create_first_shards`, `wait_for_repair` or `undo_moves`.
@@ -192,7 +192,7 @@ class Attempt:
                 for target in {group.gid: group for group in waiting.values()}.values():
                     await self._stored.check(target)
                     with suppress(Unavailable):
-                        for shard in await shards_in_state(target, "serving", self._num) & waiting.keys():
+                        for shard in await fetch_shards_in_state(target, "serving", self._num) & waiting.keys():
                             del waiting[shard]
                             self._progress.note_step(None, shard)
                 await trio.sleep(RECOVERED_SHARDS_POLL_S if waiting else 0)
@@ -226,7 +226,7 @@ class Attempt:
             if back and isinstance(target, RetiredGroup) and source is not None and source.gid not in skipped:
                 self._progress.note_step(MoveStep(shard, "keep", source.gid, self._now()), shard)
                 try:
-                    await skip_versions(source, shard, num)
+                    await raise_shard_version_floor(source, shard, num)
                 except (Unavailable, Refused) as error:
                     if change.cancelled is not CancelMode.ACCEPT_LOSS:
                         await trio.sleep(CLEANUP_TASK_TIMEOUT_S)

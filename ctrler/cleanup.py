@@ -11,18 +11,18 @@ import trio
 from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.ctrler.config_store import CLEANUP_KEY, CleanupRecord, CleanupTask, pack_cleanup, unpack_cleanup
 from shardkv.ctrler.directory import GroupDirectory
-from shardkv.ctrler.groups import ShardGroup, shard_statuses
+from shardkv.ctrler.groups import ShardGroup, fetch_shard_statuses
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.codec import CodecError
-from shardkv.store.failpoints import remote_step
+from shardkv.store.failpoints import remote_step_failpoints
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import DeleteShard, Keep, Revoke, encode_command
 from shardkv.wire.replies import decode_reply
 
-DELETE_SHARD_STEP = remote_step("move.delete", "the source deletes a shard")
-RECORD_CLEANUP_STEP = remote_step("config.cleaned", "what was moved away is deleted everywhere")
+DELETE_SHARD_STEP = remote_step_failpoints("move.delete", "the source deletes a shard")
+RECORD_CLEANUP_STEP = remote_step_failpoints("config.cleaned", "what was moved away is deleted everywhere")
 MAX_CONCURRENT_DELETES = 16
 """The most shards that are cleaned up at the same time."""
 CLEANUP_TASK_TIMEOUT_S = 1.0
@@ -106,7 +106,7 @@ class Cleaner:
         tasks = set()
         for gid in sorted(gids):
             try:
-                statuses = await shard_statuses(await self._directory.group(gid))
+                statuses = await fetch_shard_statuses(await self._directory.group(gid))
             except (Unavailable, CodecError):
                 continue
             for status in statuses:

@@ -34,7 +34,7 @@ from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, undecodable_reply_err
 from shardkv.client.router import Routing
 from shardkv.config import NO_OWNER_GID, NSHARDS, ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
-from shardkv.ctrler.attempt import Attempt, ChangeProgress
+from shardkv.ctrler.attempt import ChangeAttempt, ChangeProgress
 from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S, Cleaner
 from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
@@ -53,17 +53,17 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupClientFactory, GroupDirectory, server_names
-from shardkv.ctrler.fan_out import in_batches
+from shardkv.ctrler.fan_out import for_all_in_batches
 from shardkv.ctrler.first_change import (
     REBUILD_OR_RESTORE_ADVICE,
     RESTORE_IN_PROGRESS_KEY,
     awaited_rebuild_or_restore,
     require_unused_groups,
 )
-from shardkv.ctrler.groups import held_shards
+from shardkv.ctrler.groups import fetch_held_shards_reply
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, MoveStep, SourceEmptied, UnexpectedReply
 from shardkv.ctrler.records import ConfigState, Records, config_num_or_raise
-from shardkv.ctrler.refusals import cancelled_text
+from shardkv.ctrler.refusals import format_cancelled_refusal
 from shardkv.ctrler.repairs import (
     REBUILD_KIND,
     REPAIRS_KEY,
@@ -78,14 +78,14 @@ from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.shell import command
-from shardkv.store.failpoints import remote_step
+from shardkv.store.failpoints import remote_step_failpoints
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.replies import statuses_of
 
-STORE_NEXT_CHANGE_STEP = remote_step("config.next", "the next configuration is posted")
-RECORD_HISTORY_STEP = remote_step("config.record", "a configuration goes into the history")
-MAKE_CURRENT_STEP = remote_step("config.current", "a configuration comes into force")
+STORE_NEXT_CHANGE_STEP = remote_step_failpoints("config.next", "the next configuration is posted")
+RECORD_HISTORY_STEP = remote_step_failpoints("config.record", "a configuration goes into the history")
+MAKE_CURRENT_STEP = remote_step_failpoints("config.current", "a configuration comes into force")
 
 JOINING_GROUP_CHECK_TIMEOUT_S = 0.5
 """The wait for a peer to confirm that it belongs to a joining group. If none answers, the join goes on."""
@@ -240,7 +240,7 @@ class Controller:
                 if (new := await self._plan(make, state.current)) is None:
                     return state.current.num
                 async with self.directory.lock_addresses(*new_groups):
-                    await in_batches(
+                    await for_all_in_batches(
                         sorted(new_groups.items()), lambda joining: self.directory.store_join_addresses(*joining)
                     )
                     await self._before_post(state.current, new)
@@ -263,7 +263,7 @@ class Controller:
             ShardConfig(new.num, new.shards, {**current.groups, **new.groups})
         except ValueError as error:
             raise Refused(f"change {new.num} is refused, since it could not be cancelled: {error}") from error
-        await in_batches(sorted(new.groups.keys() - current.groups.keys()), self._admit)
+        await for_all_in_batches(sorted(new.groups.keys() - current.groups.keys()), self._admit)
         return await self._put_next(state, Change(new, request))
 
     async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
@@ -338,7 +338,7 @@ class Controller:
         # change has replaced it. It is never deleted: the test for None is for the type checker.
         if state.change is not None and state.change.config.num == num:
             change = state.change
-        return _outcome(change, (await self.records.past(num)).config, self._causes)
+        return _outcome_of_change(change, (await self.records.past(num)).config, self._causes)
 
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         """Make one attempt at steps 2 to 5 of a posted change, and return its outcome."""
@@ -346,7 +346,7 @@ class Controller:
         await self._require_no_retired(state, change)
         moves = await self._moves(old, change.config)
         stored = RunningChange(state, self.records, self.directory, partial(self._cancel_because, num))
-        attempt = Attempt(change, moves, stored, self._progress, self._now, self._page_bytes, self._level())
+        attempt = ChangeAttempt(change, moves, stored, self._progress, self._now, self._page_bytes, self._level())
         stay = await self._move_shards(attempt, old, change)
         decided = await self._record(change, change.config.keeping(old, stay))
         await self.cleaner.add_tasks(await attempt.keep_at_sources(old, decided))
@@ -354,7 +354,7 @@ class Controller:
         # If a later configuration is in force already, the cleanup of that one covers this change too.
         if await self._make_current(state, decided) and self._cleans:
             await self.cleaner.clean(num, after_change=True)
-        return _outcome(change, decided, self._causes)
+        return _outcome_of_change(change, decided, self._causes)
 
     async def _moves(self, old: ShardConfig, new: ShardConfig) -> list[Move]:
         """Return a `Move` for each shard whose owner differs between the two configurations."""
@@ -363,7 +363,7 @@ class Controller:
         groups = self.cleaner.groups = {gid: await self.directory.group(gid) for gid in sorted(gids)}
         return [Move(s, groups.get(old.shards[s]), groups.get(new.shards[s])) for s in moving]
 
-    async def _move_shards(self, attempt: Attempt, old: ShardConfig, change: Change) -> set[int]:
+    async def _move_shards(self, attempt: ChangeAttempt, old: ShardConfig, change: Change) -> set[int]:
         """Call the method of `attempt` for this kind of change. Return the shards that stay at their sources."""
         if change.cancelled:
             return await attempt.undo_moves(self.repairs())
@@ -388,7 +388,7 @@ class Controller:
         decided = wanted if ours else (await self.records.past(wanted.num)).config
         if change.request:
             await self.records.create(
-                request_outcome_key(change.request), pack_outcome(_outcome(change, decided, self._causes))
+                request_outcome_key(change.request), pack_outcome(_outcome_of_change(change, decided, self._causes))
             )
         RECORD_HISTORY_STEP.done.reach()
         return decided
@@ -429,7 +429,7 @@ class Controller:
         for gid in sorted(config.groups):
             group = await self.directory.group(gid)
             try:
-                reply = await held_shards(group, CLEANUP_TASK_TIMEOUT_S, ATTEMPT_TIMEOUT_S)
+                reply = await fetch_held_shards_reply(group, CLEANUP_TASK_TIMEOUT_S, ATTEMPT_TIMEOUT_S)
                 is_empty = reply.code is Code.OK and not any(status.rows for status in statuses_of(reply))
             except CodecError as error:
                 raise undecodable_reply_error(error) from error
@@ -609,7 +609,7 @@ class Controller:
             raise ChangeOutdated(f"change {change.config.num} was cancelled")
 
 
-def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) -> ChangeOutcome:
+def _outcome_of_change(change: Change, decided: ShardConfig, causes: Mapping[int, str]) -> ChangeOutcome:
     """Work out the outcome of a change. It counts as cancelled if `decided` is not the configuration that it asked for.
 
     `causes` has the reasons that this controller knows, by the number of the change.
@@ -627,4 +627,4 @@ def _outcome(change: Change, decided: ShardConfig, causes: Mapping[int, str]) ->
         why = ""
     else:
         why = f"groups {sorted({old_gid for _, old_gid in stay})} still hold keys"
-    return ChangeOutcome(num, cancelled_text(num, why))
+    return ChangeOutcome(num, format_cancelled_refusal(num, why))

@@ -14,7 +14,7 @@ from typing import assert_never
 import trio
 
 from shardkv.client.throttle import Throttle
-from shardkv.ctrler.copy_progress import Action, CopyProgress, page_size_bytes
+from shardkv.ctrler.copy_progress import CopyAction, CopyProgress, page_size_bytes
 from shardkv.ctrler.fan_out import run_all_until_error
 from shardkv.ctrler.freeze_limit import FrozenBytesLimit
 from shardkv.ctrler.groups import ShardGroup
@@ -48,7 +48,7 @@ class Copier:
     async def run(self, copy: CopyProgress, calls: MoveCalls) -> None:
         """Copy one shard, and return when its target serves it. Errors of `calls` pass through."""
         with ExitStack() as room:
-            while copy.action is not Action.DONE:
+            while copy.action is not CopyAction.DONE:
                 await self._run_next_action(copy, calls, room)
                 if not copy.holds_room:
                     room.close()
@@ -57,36 +57,36 @@ class Copier:
         """Do the next action of `copy`, and report the result to it. `room` holds its share of the freeze limit."""
         match copy.action:
             # RECHECK comes just before the freeze: the target may have gone down while the copy waited.
-            case Action.PROBE | Action.RECHECK:
+            case CopyAction.PROBE | CopyAction.RECHECK:
                 _record_target_position(copy, await calls.probe())
-            case Action.MEASURE:
+            case CopyAction.MEASURE:
                 # The shard's size decides whether a live copy is worthwhile.
                 assert self._status_of is not None, "a source without clients is not measured"
                 calls.report_waiting(calls.source, "freeze")
                 copy.measured(await self._status_of(calls.source, calls.shard), trio.current_time())
-            case Action.NOTE:
+            case CopyAction.NOTE:
                 # The source tracks which keys change, for the patches of a live copy.
                 copy.tracking_started(*await calls.track_changes(), trio.current_time())
-            case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
+            case CopyAction.COPY_LIVE | CopyAction.CATCH_UP | CopyAction.COPY_FROZEN:
                 await self._copy_pages(copy, calls)
-            case Action.RESERVE:
+            case CopyAction.RESERVE:
                 await self._reserve_freeze_room(copy, calls, room)
-            case Action.FREEZE:
+            case CopyAction.FREEZE:
                 copy.frozen(await calls.freeze())
-            case Action.INSTALL:
+            case CopyAction.INSTALL:
                 try:
                     _record_target_position(copy, await calls.install(copy.summary))
                 except CopyRefused as refusal:
                     # The target's copy does not match the source's summary, so the shard must be copied again.
                     copy.refused(str(refusal))
-            case Action.RESTART:
+            case CopyAction.RESTART:
                 # The target has dropped the copy that it refused. Repeated refusals suggest damage at the source, so
                 # the retries slow down, and the status says why. After the first refusal `pause_s` is still 0.
                 if copy.pause_s:
                     trouble = f"shard {calls.shard} was copied {copy.refusals} times and not installed: {copy.trouble}"
                     await calls.pause(copy.pause_s, trouble)
                 _record_target_position(copy, await calls.probe())
-            case Action.DONE:
+            case CopyAction.DONE:
                 raise AssertionError("the copy has ended")
             case _:
                 assert_never(copy.action)
@@ -118,7 +118,7 @@ class Copier:
                 for number in count(1):
                     began = trio.current_time()
                     # A copy that began live may still need patches after the freeze, and only `read_live` returns them.
-                    if copy.action is Action.COPY_FROZEN and not is_live_position(after):
+                    if copy.action is CopyAction.COPY_FROZEN and not is_live_position(after):
                         page = await calls.read_frozen(after, self._page)
                     else:
                         page = await calls.read_live(after, self._page, copy.rows_first)
@@ -133,13 +133,13 @@ class Copier:
             async for page, read_s in taken:
                 await self._send(copy, calls, page, read_s)
                 # The target decides where the copy continues, and another controller may be sending pages too.
-                if copy.action is Action.DONE or copy.position != page.last:
+                if copy.action is CopyAction.DONE or copy.position != page.last:
                     both.cancel()  # the page that is being read is of no use
                     return
                 calls.report_waiting(calls.source, "read")
 
         await run_all_until_error([read, send], MOVE_ERRORS, both)
-        if copy.action is not Action.DONE:
+        if copy.action is not CopyAction.DONE:
             copy.pages_ended(trio.current_time())
 
     async def _send(self, copy: CopyProgress, calls: MoveCalls, page: ShardPage, read_s: float) -> None:
@@ -163,7 +163,7 @@ class Copier:
         Returns the `Throttle` that paces this copy, or None if the page is not paced. If a group then says that it is
         busy, the caller reports the sent page to that throttle, which delays the next one.
         """
-        if copy.action is Action.COPY_LIVE:
+        if copy.action is CopyAction.COPY_LIVE:
             calls.clear_waiting()
             # A copy stops pausing once it has sent the shard's initial size or has started again: it must then catch
             # up.

@@ -60,9 +60,9 @@ from enum import Enum, StrEnum, auto
 from math import inf
 
 from shardkv.raftlog import features
-from shardkv.wire.limits import MAX_COPY_ROWS
+from shardkv.wire.limits import MAX_SHARD_PAGE_ROWS
 from shardkv.wire.replies import ShardPage, ShardStatus
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, is_frozen_position, is_live_position
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, ShardSummary, is_frozen_position, is_live_position
 
 MAX_SENT_TO_SHARD_SIZE_RATIO = 3
 """The multiple of its shard's initial size that a live copy may send before it falls back."""
@@ -90,7 +90,7 @@ RESTART_COPY_PAGE = ShardPage(b"", b"", False, patches=b"")
 """The page that makes the target drop its partial copy, when the source's leader has lost track of the changed keys."""
 
 
-class Action(Enum):
+class CopyAction(Enum):
     """The controller's next step in the copy of a shard."""
 
     PROBE = auto()
@@ -147,7 +147,7 @@ class CopyProgress:
         self._fell_back = fell_back
         self._has_clients = has_clients
         self._can_be_live = has_clients and level >= features.LIVE_MOVES
-        self.action = Action.PROBE
+        self.action = CopyAction.PROBE
         """The controller's next step."""
         self.position = b""
         """The position that the target last reported. Empty at the start."""
@@ -186,43 +186,43 @@ class CopyProgress:
 
     def probed(self, position: bytes) -> None:
         """Record the target's position, which is empty if nothing has arrived."""
-        self._assert_action(Action.PROBE, Action.RECHECK, Action.INSTALL, Action.RESTART)
+        self._assert_action(CopyAction.PROBE, CopyAction.RECHECK, CopyAction.INSTALL, CopyAction.RESTART)
         self.position = position
-        if self.action is Action.PROBE and self._has_clients:
-            self.action = Action.MEASURE
-        elif self.action in (Action.PROBE, Action.RECHECK):
-            self.action = Action.FREEZE
+        if self.action is CopyAction.PROBE and self._has_clients:
+            self.action = CopyAction.MEASURE
+        elif self.action in (CopyAction.PROBE, CopyAction.RECHECK):
+            self.action = CopyAction.FREEZE
         else:
             self.action = self._next_frozen_action()
 
     def measured(self, status: ShardStatus | None, now: float) -> None:
         """Record the shard's size and state at the source, and decide on a live copy. None counts as a large shard."""
-        self._assert_action(Action.MEASURE)
+        self._assert_action(CopyAction.MEASURE)
         self.phase, self.size = Phase.WAITING, MAX_FROZEN_BYTES_PER_GROUP if status is None else status.size
         self._found_frozen = status is not None and status.state == "frozen"
         small = status is not None and fits_a_page(status.rows, status.size, self._page_bytes)
         live = self._can_be_live and not self._found_frozen and not small
-        self.action = self._next_live_action(now) if live else Action.RESERVE
+        self.action = self._next_live_action(now) if live else CopyAction.RESERVE
 
     def tracking_started(self, rows: int, size: int, now: float) -> None:
         """Record that the source tracks the changed keys, and that the shard has `rows` keys and `size` bytes."""
-        self._assert_action(Action.NOTE)
+        self._assert_action(CopyAction.NOTE)
         self.size, self._note_at = size, now + RENEW_CHANGE_TRACKING_INTERVAL_S
         if not self.position and fits_a_page(rows, size, self._page_bytes):
-            self.action = Action.RESERVE
+            self.action = CopyAction.RESERVE
             return
         if not self._sent:
             self.phase = Phase.COPYING
         self._planned = self._planned or max(estimate_transfer_bytes(rows, size), self._page_bytes)
-        self.action = Action.COPY_LIVE
+        self.action = CopyAction.COPY_LIVE
 
     def pages_ended(self, now: float) -> None:
         """Record that the caller has sent all pages that it read, or that the target is at an unexpected position."""
-        self._assert_action(Action.COPY_LIVE, Action.CATCH_UP, Action.COPY_FROZEN)
-        if self.action is Action.COPY_FROZEN:
+        self._assert_action(CopyAction.COPY_LIVE, CopyAction.CATCH_UP, CopyAction.COPY_FROZEN)
+        if self.action is CopyAction.COPY_FROZEN:
             self.action = self._next_frozen_action()
-        elif self.action is Action.CATCH_UP and self._caught_up:
-            self.action = Action.FREEZE
+        elif self.action is CopyAction.CATCH_UP and self._caught_up:
+            self.action = CopyAction.FREEZE
         else:
             self.action = self._next_live_action(now)
 
@@ -232,21 +232,21 @@ class CopyProgress:
         The copy goes back to sending what clients wrote meanwhile. Its count of sent bytes is lowered, so that these
         extra writes do not make it fall back.
         """
-        self._assert_action(Action.RESERVE)
+        self._assert_action(CopyAction.RESERVE)
         self._sent, self._caught_up = min(self._sent, self._planned), False
         self.action = self._next_live_action(now)
 
     def reserved(self, *, waited: bool) -> None:
         """Record that the shard has its share of the freeze limit, and whether it `waited` for other shards."""
-        self._assert_action(Action.RESERVE)
+        self._assert_action(CopyAction.RESERVE)
         if self._caught_up and is_live_position(self.position):
-            self.action, self._caught_up = Action.CATCH_UP, False
+            self.action, self._caught_up = CopyAction.CATCH_UP, False
         else:
-            self.action = Action.RECHECK if waited else Action.FREEZE
+            self.action = CopyAction.RECHECK if waited else CopyAction.FREEZE
 
-    def frozen(self, summary: Summary) -> None:
+    def frozen(self, summary: ShardSummary) -> None:
         """Record that the source has frozen the shard."""
-        self._assert_action(Action.FREEZE)
+        self._assert_action(CopyAction.FREEZE)
         if not self.position and summary.size > MAX_FROZEN_BYTES_PER_GROUP and self._can_be_live:
             self._fall_back("it was frozen before its copy began")
         self.phase, self.size, self.summary = Phase.FROZEN, summary.size, summary
@@ -254,28 +254,28 @@ class CopyProgress:
 
     def refused(self, why: str) -> None:
         """Record that the target has refused to install its copy, which then starts again."""
-        self._assert_action(Action.INSTALL)
+        self._assert_action(CopyAction.INSTALL)
         if self._can_be_live:
             self._fall_back("its first copy differs from the source")
         self.refusals += 1
-        self.action, self.copied, self.trouble = Action.RESTART, 0, why
+        self.action, self.copied, self.trouble = CopyAction.RESTART, 0, why
 
     def installed(self) -> None:
         """Record that the target serves the shard. Also call this for a shard without a target, to count it as
         moved."""
-        self.action, self.phase, self.copied = Action.DONE, Phase.MOVED, self.size
+        self.action, self.phase, self.copied = CopyAction.DONE, Phase.MOVED, self.size
 
-    def _assert_action(self, *actions: Action) -> None:
+    def _assert_action(self, *actions: CopyAction) -> None:
         assert self.action in actions, f"this event does not end {self.action}"
 
-    def _next_live_action(self, now: float) -> Action:
+    def _next_live_action(self, now: float) -> CopyAction:
         if self._caught_up or self.fallback or is_frozen_position(self.position):
-            return Action.RESERVE
-        return Action.NOTE if now >= self._note_at else Action.COPY_LIVE
+            return CopyAction.RESERVE
+        return CopyAction.NOTE if now >= self._note_at else CopyAction.COPY_LIVE
 
-    def _next_frozen_action(self) -> Action:
+    def _next_frozen_action(self) -> CopyAction:
         lacks_something = is_live_position(self.position) or self.position < self.summary.last
-        return Action.COPY_FROZEN if lacks_something else Action.INSTALL
+        return CopyAction.COPY_FROZEN if lacks_something else CopyAction.INSTALL
 
     def _fall_back(self, why: str) -> None:
         if not self.fallback:
@@ -317,11 +317,11 @@ class CopyProgress:
     def _start_again(self) -> None:
         self._losses += 1
         self._sent, self.copied, self._caught_up, self._note_at = 0, 0, False, -inf
-        if self._losses >= MAX_LIVE_COPY_RESTARTS or self.action is Action.COPY_FROZEN:
+        if self._losses >= MAX_LIVE_COPY_RESTARTS or self.action is CopyAction.COPY_FROZEN:
             self._fall_back("its source has lost track of the changed keys")
 
     def _count_live_page(self, page: ShardPage, full_bytes: int) -> None:
-        if self.action is Action.COPY_FROZEN:
+        if self.action is CopyAction.COPY_FROZEN:
             return
         size = page_size_bytes(page)
         if page.more and not page.entries:  # the page was full, perhaps of short patches for large rows
@@ -336,9 +336,9 @@ class CopyProgress:
 
     def should_read_more(self, page: ShardPage, count: int, asked_at: float) -> bool:
         """Return whether the action goes on after `page`, its `count`th, which was requested at the time `asked_at`."""
-        if self.action is Action.COPY_FROZEN:
+        if self.action is CopyAction.COPY_FROZEN:
             return page.more
-        if self.action is Action.CATCH_UP and count >= MAX_CATCH_UP_PAGES:
+        if self.action is CopyAction.CATCH_UP and count >= MAX_CATCH_UP_PAGES:
             return False
         return page.more and is_live_position(page.last) and not self.fallback and asked_at < self._note_at
 
@@ -377,7 +377,7 @@ class CopyProgress:
     @property
     def holds_room(self) -> bool:
         """Whether the shard counts in the freeze limit, as it does from just before its freeze until its install."""
-        return self.action in (Action.CATCH_UP, Action.RECHECK, Action.FREEZE) or self.phase is Phase.FROZEN
+        return self.action in (CopyAction.CATCH_UP, CopyAction.RECHECK, CopyAction.FREEZE) or self.phase is Phase.FROZEN
 
     @property
     def pause_s(self) -> float:
@@ -401,4 +401,4 @@ def estimate_transfer_bytes(rows: int, size: int) -> int:
 
 def fits_a_page(rows: int, size: int, page_bytes: int) -> bool:
     """Return whether a shard fits into one page, so that a live copy would not shorten its clients' wait."""
-    return rows <= MAX_COPY_ROWS and estimate_transfer_bytes(rows, size) <= page_bytes
+    return rows <= MAX_SHARD_PAGE_ROWS and estimate_transfer_bytes(rows, size) <= page_bytes

@@ -21,7 +21,7 @@ from shardkv.ctrler.groups import (
     ShardGroup,
     UnreachableGroup,
 )
-from shardkv.ctrler.identities import any_has_identity, peers_of_another_group
+from shardkv.ctrler.identities import any_peer_has_identity, peers_of_another_group
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Refused, Unavailable
@@ -248,7 +248,7 @@ class GroupDirectory:
             # An identity reserves the number only for a member: after a leave, a new group may take it.
             if identity and gid in (await self._records.read_state()).members:
                 peers = [self.group_at(gid, (address,)) for address in addresses.values()]
-                if not await any_has_identity(peers, identity):
+                if not await any_peer_has_identity(peers, identity):
                     raise Refused(
                         f"group {gid} is at {', '.join(known.values())}, and no peer at "
                         f"{', '.join(addresses.values())} has shown that it belongs to it"

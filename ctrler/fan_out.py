@@ -14,10 +14,11 @@ from shardkv.errors import Refused, Unavailable
 T = TypeVar("T")
 
 MAX_BATCHES = 16
-"""The maximum number of batches in `in_batches`, so that its total time does not grow with the number of groups."""
+"""The maximum number of batches in `for_all_in_batches`, so that its total time does not grow with the number of
+groups."""
 
 
-async def for_all(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_all_concurrently(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for all items concurrently, and wait until all have ended.
 
     `work` must handle the errors that it expects: any exception cancels the others, and is raised in an exception
@@ -49,7 +50,7 @@ async def run_all_until_error(
             running.cancel()
 
     with running:
-        await for_all(tasks, run_task)
+        await for_all_concurrently(tasks, run_task)
     if errors:
         raise errors[0]
 
@@ -65,12 +66,12 @@ async def for_all_groups_joining_errors(groups: Sequence[T], work: Callable[[T],
         except (Refused, Unavailable) as problem:
             problems.append(str(problem))
 
-    await for_all(groups, work_on)
+    await for_all_concurrently(groups, work_on)
     if problems:
         raise Refused("; ".join(sorted(problems)))
 
 
-async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_all_in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for each group, in at most `MAX_BATCHES` consecutive batches of concurrent groups.
 
     After an error, its batch runs to its end, no other begins, and the error of the earliest failed group is raised.
@@ -88,6 +89,6 @@ async def in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]
         if at_once == 1:
             await work_on(first)
         else:
-            await for_all(range(len(groups))[first : first + at_once], work_on)
+            await for_all_concurrently(range(len(groups))[first : first + at_once], work_on)
         if errors:
             raise errors[min(errors)]

@@ -21,8 +21,8 @@ import trio
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_record
-from shardkv.ctrler.fan_out import for_all, in_batches
-from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, ShardGroup, held_shards
+from shardkv.ctrler.fan_out import for_all_concurrently, for_all_in_batches
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, ShardGroup, fetch_held_shards_reply
 from shardkv.ctrler.move_types import MoveStep, MoveStepReporter, UnexpectedReply
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.codec import CodecError, checked_array, dumps, short_repr
@@ -60,17 +60,17 @@ def renewed_incarnation(least: int) -> int:
     return least + (_RENEWED_INCARNATION_MARK - least) % _RENEWED_MARK_MODULUS
 
 
-def is_renewed(incarnation: int) -> bool:
+def is_renewed_incarnation(incarnation: int) -> bool:
     """Return whether this incarnation marks a controller as made by `shardkv ctrl renew`."""
     return incarnation % _RENEWED_MARK_MODULUS == _RENEWED_INCARNATION_MARK
 
 
-def pack_restoring(source: str, gids: Collection[int]) -> bytes:
+def pack_restore_in_progress(source: str, gids: Collection[int]) -> bytes:
     """Encode the record `restoring`. `source` names the backup, and `gids` get its shards."""
     return dumps([RECORD_FORMAT_VERSION, source, sorted(gids)])
 
 
-def unpack_restoring(value: bytes | None) -> tuple[str, list[int]]:
+def unpack_restore_in_progress(value: bytes | None) -> tuple[str, list[int]]:
     """Decode the record `restoring`. A missing one gives "" and no groups. Raises `CodecError` if it is malformed."""
     source, gids = ("", []) if value is None else unpack_record(value, 2)
     if type(source) is not str or any(type(gid) is not int for gid in checked_array(gids)):
@@ -105,8 +105,9 @@ def was_in_another_config(rows: Sequence[ShardStatus], given: Collection[int], n
 
 
 async def _fetch_shard_states(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
-    """Return the states from `held_shards`, or none after an error reply. Raises `Unavailable` if no peer answers."""
-    reply = await held_shards(group, deadline_s, deadline_s / 4)
+    """Return the states from `fetch_held_shards_reply`, or none after an error reply. Raises `Unavailable` if no peer
+    answers."""
+    reply = await fetch_held_shards_reply(group, deadline_s, deadline_s / 4)
     return statuses_of(reply) if reply.code is Code.OK else []
 
 
@@ -158,7 +159,7 @@ async def require_unused_groups(
             ):
                 old.add(group.gid)
 
-    await for_all(groups, ask)
+    await for_all_concurrently(groups, ask)
     if old:
         raise Refused(f"group {min(old)} has had shards: {UNFINISHED_COPY_ADVICE}. Otherwise {REBUILD_ADVICE}")
 
@@ -188,4 +189,4 @@ async def wait_until_groups_shown_unused(
                 advice = f"{UNFINISHED_COPY_ADVICE}. Otherwise {REBUILD_ADVICE} after `shardkv ctrl renew`"
                 raise UnexpectedReply(f"group {group.gid} has had shards: {advice}")
 
-    await in_batches(groups, wait_for)
+    await for_all_in_batches(groups, wait_for)

@@ -69,7 +69,7 @@ class ShardGroup(Protocol):
         ...
 
 
-async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) -> Reply:
+async def fetch_held_shards_reply(group: ShardGroup, deadline_s: float, attempt_s: float) -> Reply:
     """Ask any peer of `group` for the status of the shards that it holds, and return the reply. The reply leaves out
     absent shards, unless the peer runs an earlier release.
 
@@ -82,7 +82,7 @@ async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) ->
     return reply
 
 
-async def shard_statuses(group: ShardGroup) -> list[ShardStatus]:
+async def fetch_shard_statuses(group: ShardGroup) -> list[ShardStatus]:
     """Ask any peer of the group for the states of its shards. The peer may lag behind its leader.
 
     Raises `Unavailable` if no peer answers, and `CodecError` if the reply is malformed.
@@ -93,9 +93,9 @@ async def shard_statuses(group: ShardGroup) -> list[ShardStatus]:
     return statuses_of(reply) if reply.code is Code.OK else []
 
 
-async def shards_in_state(group: ShardGroup, state: str, num: int) -> set[int]:
-    """Return the shards that change `num` has put into this `state`, such as "frozen", by `shard_statuses`."""
-    return {row.shard for row in await shard_statuses(group) if (row.state, row.num) == (state, num)}
+async def fetch_shards_in_state(group: ShardGroup, state: str, num: int) -> set[int]:
+    """Return the shards that change `num` has put into this `state`, such as "frozen", by `fetch_shard_statuses`."""
+    return {row.shard for row in await fetch_shard_statuses(group) if (row.state, row.num) == (state, num)}
 
 
 class GroupInEpoch:

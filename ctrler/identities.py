@@ -32,7 +32,7 @@ from itertools import product
 
 import trio
 
-from shardkv.ctrler.fan_out import for_all
+from shardkv.ctrler.fan_out import for_all_concurrently
 from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, ShardGroup
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import decode_members
@@ -42,7 +42,7 @@ from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
 
-async def any_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
+async def any_peer_has_identity(peers: Iterable[ShardGroup], identity: int) -> bool:
     """Ask these peers concurrently, and return whether any answers with this identity."""
     matching = []
 
@@ -83,7 +83,7 @@ class GroupView:
         return False if self.members and other.members else None
 
 
-async def group_views(addresses: Iterable[str], peer_at: Callable[[str], ShardGroup]) -> dict[str, GroupView]:
+async def fetch_group_views(addresses: Iterable[str], peer_at: Callable[[str], ShardGroup]) -> dict[str, GroupView]:
     """Ask the peers at these addresses concurrently, for at most `GROUP_CALL_TIMEOUT_S`. The view of a peer that does
     not answer has only its address."""
     views = {address: GroupView({address}) for address in addresses}
@@ -99,7 +99,7 @@ async def group_views(addresses: Iterable[str], peer_at: Callable[[str], ShardGr
                     view.members = reported.membership.peers
                     view.addresses.update(reported.addresses.values())
 
-    await for_all(product(views, (Method.IDENTITY, Method.PEER_MEMBERS)), lambda question: ask(*question))
+    await for_all_concurrently(product(views, (Method.IDENTITY, Method.PEER_MEMBERS)), lambda question: ask(*question))
     return views
 
 
@@ -114,7 +114,7 @@ async def peers_of_another_group(
     unnamed = {name: address for name, address in known.items() if address not in named}
     if not unnamed:
         return set()
-    views = await group_views((*named, *unnamed.values()), peer_at)
+    views = await fetch_group_views((*named, *unnamed.values()), peer_at)
     own = [views[address] for address in named if views[address].identity or views[address].members]
     members = {peer for view in own for peer in view.members}
 

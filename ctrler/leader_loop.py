@@ -19,7 +19,7 @@ from shardkv.ctrler.fan_out import for_all_groups_joining_errors
 from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S
 from shardkv.ctrler.move_types import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
-from shardkv.ctrler.recovery import recover
+from shardkv.ctrler.recovery import recover_groups
 from shardkv.ctrler.request_types import (
     ChangeRequest,
     Init,
@@ -36,7 +36,7 @@ from shardkv.failures import FailureLogger, log_or_reraise
 from shardkv.peer.calls import Call
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import FeatureLevelControl
-from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.codes import Code, bad_request_reply, error
 from shardkv.wire.replies import decode_reply, reason_of, version_number_of
 
 CLEANUP_RETRY_S = 2.0
@@ -127,7 +127,7 @@ class LeaderLoop:
         try:
             replies.append(await work())
         except* CodecError as problems:
-            replies.append(bad_request(flatten_exception_group(problems)[0]))
+            replies.append(bad_request_reply(flatten_exception_group(problems)[0]))
         except* Refused as refusals:
             replies.append(error(Code.REFUSED, str(flatten_exception_group(refusals)[0])))
         except* NoKey:
@@ -259,7 +259,7 @@ class LeaderLoop:
                 num = await rebuild.run(request_id, self._wall_ms())
                 await self.guarded(partial(self._identify, GROUP_CALL_TIMEOUT_S), _ASSIGN_IDENTITIES_JOB)
             case Recover(request_id, order):
-                num = await recover(controller, order, request_id, self._level.committed())
+                num = await recover_groups(controller, order, request_id, self._level.committed())
             case _:
                 assert_never(request)
         self._on_event({"event": "config", "num": num})

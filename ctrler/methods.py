@@ -60,6 +60,7 @@ from shardkv.ctrler.request_types import (
     ChangeRequest,
     DirectRequest,
     ForgetGroup,
+    ForwardCommand,
     GetHistory,
     GetOverview,
     GetRequestState,
@@ -72,7 +73,6 @@ from shardkv.ctrler.request_types import (
     ListRepairs,
     ListTokens,
     MoveShard,
-    PassOn,
     Query,
     RebuildConfig,
     Recover,
@@ -93,14 +93,14 @@ from shardkv.wire.methods import METHODS as GROUP_METHODS
 from shardkv.wire.methods import (
     ArgumentsChecker,
     Dispatch,
-    Methods,
     MethodSpec,
+    MethodTable,
     ignore_args,
-    list_of,
-    of_type,
+    list_checker,
     positional_args,
+    type_checker,
 )
-from shardkv.wire.protocol import number, optional
+from shardkv.wire.protocol import int_checker, optional_checker
 
 
 class ControllerMethod(IntEnum):
@@ -209,7 +209,7 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
     )
 
 
-def _retire_fields(args: list[Any]) -> list[Any]:
+def _checked_retire_args(args: list[Any]) -> list[Any]:
     """Check RETIRE's arguments, and return the fields of `RetireGroups`. Earlier releases omit the last one."""
     gids, arrived, *asked = checked_array(args, 3 if args[2:] else 2)
     return [checked_gids(gids), checked_shard_move_nums(arrived), checked_recovery_request(asked[0]) if asked else None]
@@ -227,7 +227,7 @@ def checked_shard_move_nums(value: Any) -> frozenset[tuple[int, int]]:
     return frozenset((checked_shard(shard), checked_int(num, 1, MAX_CONFIG_NUM, "a number")) for shard, num in pairs)
 
 
-def _recover_fields(args: list[Any]) -> list[Any]:
+def _checked_recover_args(args: list[Any]) -> list[Any]:
     """Check RECOVER's arguments, and return the fields of `Recover`."""
     request, lost, peers, highest, held, text = checked_array(args, 6)
     pairs = (checked_array(pair, 2) for pair in checked_array(held))
@@ -243,7 +243,7 @@ def _recover_fields(args: list[Any]) -> list[Any]:
     return [checked_request_id(request), order]
 
 
-def _standing_fields(args: list[Any]) -> list[Any]:
+def _checked_standing_args(args: list[Any]) -> list[Any]:
     """Check STANDING's arguments, and return the fields of `GetStanding`. Drop the addresses of a controller.
 
     Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which
@@ -261,13 +261,15 @@ def _checked_cancel_target(value: Any) -> int | bytes:
     return value if type(value) is int else checked_request_id(value)
 
 
-def _token_name(value: Any) -> str:
+def _checked_token_name(value: Any) -> str:
     if type(value) is not str:
         raise Refused(f"there is no token {short_repr(value)}")
     return value
 
 
-def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: ArgumentsChecker) -> MethodSpec:
+def _method_spec(
+    role: Role, kind: Callable[..., ChangeRequest | DirectRequest], fields: ArgumentsChecker
+) -> MethodSpec:
     """Make a row of `METHODS` for callers with at least this `role`.
 
     `fields` checks the arguments from the network. Its values become a tuple of type `kind`, the handler's only
@@ -277,58 +279,60 @@ def _method_row(role: Role, kind: Callable[..., ChangeRequest | DirectRequest], 
     return MethodSpec(role, way, lambda args: [kind(*fields(args))])
 
 
-_check_config_number = number(0, 1 << 48, "a configuration")
-_check_peer_number = number(0, MAX_GID, "a peer")
+_check_config_number = int_checker(0, 1 << 48, "a configuration")
+_check_peer_number = int_checker(0, MAX_GID, "a peer")
 
-METHODS: Methods = {
+METHODS: MethodTable = {
     # The records of the controllers contain the verifiers of tokens. So only peers may make the calls of a shard group.
     **{
         method: row if row.way in (Dispatch.PEER, Dispatch.MEMBERS) else row._replace(role=Role.PEER)
         for method, row in GROUP_METHODS.items()
     },
-    ControllerMethod.QUERY: _method_row(Role.READ, Query, positional_args(optional(_check_config_number))),
-    ControllerMethod.STATUS: _method_row(Role.READ, GetStatus, positional_args()),
-    ControllerMethod.HISTORY: _method_row(
-        Role.READ, GetHistory, positional_args(_check_config_number, optional(_check_config_number))
+    ControllerMethod.QUERY: _method_spec(Role.READ, Query, positional_args(optional_checker(_check_config_number))),
+    ControllerMethod.STATUS: _method_spec(Role.READ, GetStatus, positional_args()),
+    ControllerMethod.HISTORY: _method_spec(
+        Role.READ, GetHistory, positional_args(_check_config_number, optional_checker(_check_config_number))
     ),
-    ControllerMethod.REQUEST: _method_row(Role.READ, GetRequestState, positional_args(checked_request_id)),
-    ControllerMethod.REPAIRS: _method_row(Role.READ, ListRepairs, ignore_args),
-    ControllerMethod.OVERVIEW: _method_row(Role.READ, GetOverview, positional_args()),
-    ControllerMethod.CANCEL: _method_row(
+    ControllerMethod.REQUEST: _method_spec(Role.READ, GetRequestState, positional_args(checked_request_id)),
+    ControllerMethod.REPAIRS: _method_spec(Role.READ, ListRepairs, ignore_args),
+    ControllerMethod.OVERVIEW: _method_spec(Role.READ, GetOverview, positional_args()),
+    ControllerMethod.CANCEL: _method_spec(
         Role.ADMIN, CancelChange, positional_args(_checked_cancel_target, lambda accept_loss: accept_loss is True)
     ),
-    ControllerMethod.FORGET: _method_row(Role.ADMIN, ForgetGroup, positional_args(checked_gid)),
-    ControllerMethod.TOKENS: _method_row(Role.ADMIN, ListTokens, ignore_args),
-    ControllerMethod.GRANT: _method_row(
+    ControllerMethod.FORGET: _method_spec(Role.ADMIN, ForgetGroup, positional_args(checked_gid)),
+    ControllerMethod.TOKENS: _method_spec(Role.ADMIN, ListTokens, ignore_args),
+    ControllerMethod.GRANT: _method_spec(
         Role.ADMIN, GrantToken, lambda args: [checked_grant([*checked_array(args, 3), 0])]
     ),
-    ControllerMethod.WITHDRAW: _method_row(Role.ADMIN, WithdrawToken, positional_args(_token_name)),
-    ControllerMethod.RETIRE: _method_row(Role.ADMIN, RetireGroups, _retire_fields),
-    ControllerMethod.PASS_ON: _method_row(
-        Role.ADMIN, PassOn, positional_args(checked_gid, of_type(bytes, "a command"))
+    ControllerMethod.WITHDRAW: _method_spec(Role.ADMIN, WithdrawToken, positional_args(_checked_token_name)),
+    ControllerMethod.RETIRE: _method_spec(Role.ADMIN, RetireGroups, _checked_retire_args),
+    ControllerMethod.PASS_ON: _method_spec(
+        Role.ADMIN, ForwardCommand, positional_args(checked_gid, type_checker(bytes, "a command"))
     ),
-    ControllerMethod.REPORT: _method_row(
+    ControllerMethod.REPORT: _method_spec(
         Role.PEER, ReportAddresses, positional_args(checked_gid, checked_addresses_by_peer_name)
     ),
-    ControllerMethod.MEMBERS: _method_row(
+    ControllerMethod.MEMBERS: _method_spec(
         Role.PEER,
         ReportMembers,
-        positional_args(checked_gid, checked_addresses_by_peer_name, list_of(_check_peer_number), _check_peer_number),
+        positional_args(
+            checked_gid, checked_addresses_by_peer_name, list_checker(_check_peer_number), _check_peer_number
+        ),
     ),
-    ControllerMethod.STANDING: _method_row(Role.PEER, GetStanding, _standing_fields),
-    ControllerMethod.INIT: _method_row(Role.ADMIN, Init, positional_args(checked_request_id, checked_groups)),
-    ControllerMethod.JOIN: _method_row(Role.ADMIN, Join, positional_args(checked_request_id, checked_groups)),
-    ControllerMethod.LEAVE: _method_row(Role.ADMIN, Leave, positional_args(checked_request_id, checked_gids)),
-    ControllerMethod.MOVE: _method_row(
+    ControllerMethod.STANDING: _method_spec(Role.PEER, GetStanding, _checked_standing_args),
+    ControllerMethod.INIT: _method_spec(Role.ADMIN, Init, positional_args(checked_request_id, checked_groups)),
+    ControllerMethod.JOIN: _method_spec(Role.ADMIN, Join, positional_args(checked_request_id, checked_groups)),
+    ControllerMethod.LEAVE: _method_spec(Role.ADMIN, Leave, positional_args(checked_request_id, checked_gids)),
+    ControllerMethod.MOVE: _method_spec(
         Role.ADMIN, MoveShard, positional_args(checked_request_id, checked_shard, checked_gid)
     ),
-    ControllerMethod.UPGRADE: _method_row(Role.ADMIN, Upgrade, positional_args(checked_request_id, checked_level)),
-    ControllerMethod.REBUILD: _method_row(
+    ControllerMethod.UPGRADE: _method_spec(Role.ADMIN, Upgrade, positional_args(checked_request_id, checked_level)),
+    ControllerMethod.REBUILD: _method_spec(
         Role.ADMIN,
         RebuildConfig,
-        positional_args(checked_request_id, checked_peer_addresses_by_gid, list_of(checked_gid)),
+        positional_args(checked_request_id, checked_peer_addresses_by_gid, list_checker(checked_gid)),
     ),
-    ControllerMethod.RECOVER: _method_row(Role.ADMIN, Recover, _recover_fields),
+    ControllerMethod.RECOVER: _method_spec(Role.ADMIN, Recover, _checked_recover_args),
 }
 """The methods of a controller peer: the role that each needs, how it is served, and its checks
 (`shardkv.wire.methods`)."""

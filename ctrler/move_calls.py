@@ -26,7 +26,7 @@ import trio
 
 from shardkv.config import NO_OWNER_GID
 from shardkv.ctrler.copy_progress import RESTART_COPY_PAGE
-from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, MAX_GROUP_CALL_TIMEOUT_S, ShardGroup, shards_in_state
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, MAX_GROUP_CALL_TIMEOUT_S, ShardGroup, fetch_shards_in_state
 from shardkv.ctrler.move_types import (
     ChangeOver,
     Move,
@@ -43,7 +43,7 @@ from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.window import Window
-from shardkv.store.failpoints import remote_step
+from shardkv.store.failpoints import remote_step_failpoints
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import (
     DeleteShard,
@@ -63,27 +63,29 @@ from shardkv.wire.replies import (
     ShardPage,
     copy_resume_position_of,
     decode_reply,
+    freeze_summary_of,
     live_page_of,
     ok_field_count,
     reason_of,
     shard_page_of,
     shard_size_of,
-    summary_of,
 )
-from shardkv.wire.shard_copy import Summary
+from shardkv.wire.shard_copy import ShardSummary
 
 T = TypeVar("T")
 
 MOVE_STEP_FAILPOINTS = {
-    "probe": remote_step("move.probe", "the target says where the copy of a shard continues"),
-    "note": remote_step("move.note", "the source tracks the changes of a shard that is copied while it is served"),
-    "freeze": remote_step("move.freeze", "the source stops serving a shard"),
-    "read": remote_step("move.read", "a page of a shard from the source"),
-    "copy": remote_step("move.copy", "a page of a shard to the target"),
-    "install": remote_step("move.install", "the target serves a shard"),
-    "withdraw": remote_step("move.withdraw", "the target of a cancelled change deletes its copy of a shard"),
-    "upgrade": remote_step("move.upgrade", "a group that is behind takes the cluster's level"),
-    "keep": remote_step("move.keep", "the source of a cancelled change serves a shard again"),
+    "probe": remote_step_failpoints("move.probe", "the target says where the copy of a shard continues"),
+    "note": remote_step_failpoints(
+        "move.note", "the source tracks the changes of a shard that is copied while it is served"
+    ),
+    "freeze": remote_step_failpoints("move.freeze", "the source stops serving a shard"),
+    "read": remote_step_failpoints("move.read", "a page of a shard from the source"),
+    "copy": remote_step_failpoints("move.copy", "a page of a shard to the target"),
+    "install": remote_step_failpoints("move.install", "the target serves a shard"),
+    "withdraw": remote_step_failpoints("move.withdraw", "the target of a cancelled change deletes its copy of a shard"),
+    "upgrade": remote_step_failpoints("move.upgrade", "a group that is behind takes the cluster's level"),
+    "keep": remote_step_failpoints("move.keep", "the source of a cancelled change serves a shard again"),
 }
 """The failpoints of each step, at which a test can crash the controller just before or after the call."""
 
@@ -176,10 +178,12 @@ class MoveCalls:
             RESTART_COPY_PAGE if reply.code is Code.BEHIND else self._decode_source_reply(live_page_of, reply, "read")
         )
 
-    async def freeze(self) -> Summary:
+    async def freeze(self) -> ShardSummary:
         """Freeze the shard at its source, and return its summary."""
         command = Freeze(self.shard, self._num, self.target.gid, self.target.addresses)
-        summary = self._decode_source_reply(summary_of, await self.command(self.source, "freeze", command), "freeze")
+        summary = self._decode_source_reply(
+            freeze_summary_of, await self.command(self.source, "freeze", command), "freeze"
+        )
         if summary.time_ms:
             clock = clock_with_suspends()
             self._frozen_at = clock, clock()
@@ -201,7 +205,7 @@ class MoveCalls:
             return PageReply(page.last, self._decode(shard_size_of, reply, self.target, "copy")[1], bool(reply.tick))
         return PageReply(self._decode_position(reply, "copy"), None, bool(reply.tick))
 
-    async def install(self, summary: Summary) -> bytes | None:
+    async def install(self, summary: ShardSummary) -> bytes | None:
         """Tell the target to install the shard. Return None if it serves it, or its position if the copy is incomplete.
 
         Raises `CopyRefused` if the target rejects the copy.
@@ -224,7 +228,7 @@ class MoveCalls:
         reply = await self.command(self.source, "freeze", Freeze(self.shard, self._num, NO_OWNER_GID, ()))
         if reply.code is Code.REFUSED:
             return False
-        self._decode_source_reply(summary_of, reply, "freeze")
+        self._decode_source_reply(freeze_summary_of, reply, "freeze")
         return True
 
     # --- the steps of a cancelled change -----------------------------------------------------------------------------
@@ -367,7 +371,7 @@ class MoveCalls:
         """Ask the source whether this change has frozen the shard. Return False without a source or an answer."""
         if self._source is not None:
             with suppress(Unavailable, CodecError):
-                return self.shard in await shards_in_state(self._source, "frozen", self._num)
+                return self.shard in await fetch_shards_in_state(self._source, "frozen", self._num)
         return False
 
     # --- replies -----------------------------------------------------------------------------------------------------

@@ -31,7 +31,7 @@ from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import Move, MoveStepReporter, RunningChangeRecord, UnexpectedReply
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.limits import MAX_PAGE_BYTES
-from shardkv.wire.shard_copy import summary_without_source
+from shardkv.wire.shard_copy import new_empty_shard_summary
 
 KEEP_SHARD_TIMEOUT_S = 5.0
 """How long to wait for a source to confirm that it keeps a shard. After that the change ends without its answer, and
@@ -125,7 +125,7 @@ class Mover:
         position = self._probed.pop(calls.shard) if calls.shard in self._probed else await calls.probe()
         if position == b"":
             try:
-                position = await calls.install(summary_without_source(self._change.config.num))
+                position = await calls.install(new_empty_shard_summary(self._change.config.num))
             except CopyRefused:
                 position = await calls.probe()  # raises if the target refuses the shard itself
         # The target has or had rows under this number. A refused INSTALL drops them, and a second one would put an

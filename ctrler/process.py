@@ -9,16 +9,16 @@ from random import SystemRandom
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.first_change import is_renewed
+from shardkv.ctrler.first_change import is_renewed_incarnation
 from shardkv.ctrler.methods import METHODS
 from shardkv.ctrler.service import ControllerService, describe_configuration
 from shardkv.ctrler.start_config import config_nums_after_replay
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.hardware import Hardware
-from shardkv.peer.host import host
+from shardkv.peer.host import host_replica
 from shardkv.peer.kvsrv_replica import KvsrvReplica, create_kvsrv
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory, run_replica_with_restarts
-from shardkv.peer.replica import Event, Replica, wall_ms
+from shardkv.peer.replica import PeerLogEvent, Replica, wall_ms
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.base import RpcClient
@@ -56,7 +56,11 @@ def caching_group_client_factory(rpc: RpcClient) -> Callable[[int, tuple[str, ..
 
 
 async def run_controller(
-    settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
+    settings: PeerSettings,
+    *,
+    on_event: Callable[[PeerLogEvent], None],
+    stop: trio.Event,
+    hardware: Hardware | None = None,
 ) -> None:
     """Run a controller peer until `stop` is set. `on_event` gets the events for its log; tests may simulate
     `hardware`."""
@@ -74,7 +78,7 @@ async def run_controller(
             level=replica.level,
             on_event=on_event,
             log=replica.failed,
-            renewed=any(map(is_renewed, settings.incarnations.values())),
+            renewed=any(map(is_renewed_incarnation, settings.incarnations.values())),
             replica=replica,
         )
 
@@ -87,5 +91,5 @@ async def run_controller(
         lambda **after: kind(
             settings, KvMachine(), on_event, partial(describe_configuration, shards=settings.shards), **after
         ),
-        lambda replica: host(replica, stop, make_service, METHODS),
+        lambda replica: host_replica(replica, stop, make_service, METHODS),
     )

@@ -27,14 +27,14 @@ from shardkv.config import NO_OWNER_GID, ShardConfig
 from shardkv.ctrler.api import Repair
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
-from shardkv.ctrler.fan_out import for_all, for_all_groups_joining_errors, in_batches
+from shardkv.ctrler.fan_out import for_all_concurrently, for_all_groups_joining_errors, for_all_in_batches
 from shardkv.ctrler.first_change import REBUILD_OR_RESTORE_ADVICE
 from shardkv.ctrler.groups import GroupInEpoch, ShardGroup
 from shardkv.ctrler.rebuild_peers import RebuildPeers
 from shardkv.ctrler.records import ConfigState
-from shardkv.ctrler.refusals import format_no_answer
+from shardkv.ctrler.refusals import format_no_answer_refusal
 from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND
-from shardkv.ctrler.request_types import Addresses
+from shardkv.ctrler.request_types import PeerAddressesByGid
 from shardkv.ctrler.upgrade import raise_cluster_level, raise_group_level
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
@@ -45,7 +45,15 @@ from shardkv.raftlog.net.base import was_turned_away
 from shardkv.shell import command
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import ListShards, Method, encode_command
-from shardkv.wire.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_field_count, reason_of
+from shardkv.wire.replies import (
+    ListedShard,
+    ShardListing,
+    decode_reply,
+    level_in,
+    ok_field_count,
+    reason_of,
+    shard_listing_of,
+)
 
 REPAIR_CALL_TIMEOUT_S = 10.0
 """How long a rebuild or a recovery waits for each answer of a group."""
@@ -85,7 +93,7 @@ def require_feature_level_for_repair(level: int, what: str) -> None:
         )
 
 
-async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIMEOUT_S) -> Holdings:
+async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIMEOUT_S) -> ShardListing:
     """Ask a group for its shards and their states, through its log, so that the answer is up to date.
 
     Raises `Unavailable` if it does not answer, `Refused` if it refuses, and `CodecError` if its reply is malformed.
@@ -94,7 +102,7 @@ async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIME
     reply = decode_reply(await group.command(encode_command(command), deadline_s=deadline_s), ok_field_count(command))
     if reply.code is not Code.OK:
         raise Refused(f"group {group.gid} does not list its shards: {reason_of(reply)}")
-    return holdings_of(reply)
+    return shard_listing_of(reply)
 
 
 async def answers_with_full_shard_copy(group: ShardGroup, deadline_s: float = LOST_GROUP_PROBE_TIMEOUT_S) -> bool:
@@ -103,7 +111,7 @@ async def answers_with_full_shard_copy(group: ShardGroup, deadline_s: float = LO
         held = await fetch_holdings(group, deadline_s)
     except (Unavailable, Refused):
         return False
-    return any(_has_copy(held, shard) for shard in held.shards)
+    return any(_has_full_copy(held, shard) for shard in held.shards)
 
 
 # --- who owns what ---------------------------------------------------------------------------------------------------
@@ -124,7 +132,7 @@ class OwnershipDecision:
 
 
 def decide_owners(
-    shards: int, answers: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
+    shards: int, answers: Mapping[int, ShardListing], lost: Collection[int], retired: Collection[int] = ()
 ) -> OwnershipDecision:
     """Work out the owner of each of the cluster's `shards` from the groups' `answers`.
 
@@ -135,7 +143,7 @@ def decide_owners(
     decision = OwnershipDecision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
-    by_shard = _records_by_shard(answers)
+    by_shard = _holdings_by_shard(answers)
     for shard in range(shards):
         records = by_shard.get(shard, {})
         owner = _latest_copy_holder_if_certain(shard, records, answers.keys(), lost)
@@ -173,16 +181,16 @@ def decide_owners(
     return decision
 
 
-def _records_by_shard(answers: Mapping[int, Holdings]) -> dict[int, dict[int, Holding]]:
+def _holdings_by_shard(answers: Mapping[int, ShardListing]) -> dict[int, dict[int, ListedShard]]:
     """Regroup the groups' answers as {shard: {gid: record}}."""
-    by_shard: dict[int, dict[int, Holding]] = {}
+    by_shard: dict[int, dict[int, ListedShard]] = {}
     for gid, held in answers.items():
         for shard, record in held.shards.items():
             by_shard.setdefault(shard, {})[gid] = record
     return by_shard
 
 
-def _cleanup_tasks(shard: int, records: Mapping[int, Holding], owner: int) -> set[CleanupTask]:
+def _cleanup_tasks(shard: int, records: Mapping[int, ListedShard], owner: int) -> set[CleanupTask]:
     """Return the tasks that remain until `owner` serves the shard and no other group has a copy of it."""
     return {
         CleanupTask(gid, shard, record.num, keep=gid == owner)
@@ -192,7 +200,7 @@ def _cleanup_tasks(shard: int, records: Mapping[int, Holding], owner: int) -> se
 
 
 def _latest_copy_holder_if_certain(
-    shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]
+    shard: int, records: Mapping[int, ListedShard], asked: Collection[int], lost: Collection[int]
 ) -> int | None:
     """Return the group with the latest copy of `shard`, or None if its `records`, by gid, leave a doubt.
 
@@ -211,7 +219,7 @@ def _latest_copy_holder_if_certain(
     return holder
 
 
-def _newest_holder(shard: int, copies: Mapping[int, Holding]) -> int:
+def _newest_holder(shard: int, copies: Mapping[int, ListedShard]) -> int:
     """Return the group with the newest of these copies. Raises `Refused` if another serves one that was not given
     up."""
     # Under one number, a source that was told to keep the shard comes before a target that serves it: an operator has
@@ -232,7 +240,7 @@ def _newest_holder(shard: int, copies: Mapping[int, Holding]) -> int:
 
 
 def _target_may_have_served(
-    source: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]
+    source: int, records: Mapping[int, ListedShard], asked: Collection[int], lost: Collection[int]
 ) -> bool:
     """Return whether the target may have served a shard whose newest known copy is frozen at `source`."""
     frozen = records[source]
@@ -257,8 +265,8 @@ def _target_may_have_served(
 # --- the rebuild -----------------------------------------------------------------------------------------------------
 
 
-class _Survey(NamedTuple):
-    answers: dict[int, Holdings]
+class _HoldingsAndOwners(NamedTuple):
+    answers: dict[int, ShardListing]
     decision: OwnershipDecision
 
 
@@ -274,8 +282,8 @@ class Rebuild:
     def __init__(
         self,
         controller: Controller,
-        named: Addresses,
-        used_groups: Addresses,
+        named: PeerAddressesByGid,
+        used_groups: PeerAddressesByGid,
         lost: Collection[int],
         level: FeatureLevelControl,
         callers: Mapping[int, Collection[str]] = MappingProxyType({}),
@@ -312,11 +320,11 @@ class Rebuild:
             survey = await self._survey_in_new_epoch(request, now_ms)
         groups = self._groups()
         async with controller.directory.lock_addresses(*groups):
-            await in_batches(list(groups.items()), lambda known: self._store_addresses(*known))
+            await for_all_in_batches(list(groups.items()), lambda known: self._store_addresses(*known))
             posted = await self._post(survey, current, request)
         return await controller.finish_repair(posted)
 
-    async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _Survey:
+    async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _HoldingsAndOwners:
         """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
         await self._check_groups()
         trial = await self._survey(0)
@@ -325,7 +333,7 @@ class Rebuild:
         if self._highest > self._level.committed():
             await raise_cluster_level(self._level, [], self._highest)
         seen_epochs = [self._controller.repairs().epoch, *(held.epoch for held in trial.answers.values())]
-        epoch = _epoch_after(seen_epochs, now_ms, request)
+        epoch = _choose_new_epoch(seen_epochs, now_ms, request)
         await self._controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
         survey = await self._survey(epoch)
         # The surveys may have waited long, and may have found the addresses of a lost group or of a second one.
@@ -333,7 +341,7 @@ class Rebuild:
         self._require_no_stand_in(survey)
         return survey
 
-    async def _post(self, survey: _Survey, current: ShardConfig, request: bytes) -> ConfigState:
+    async def _post(self, survey: _HoldingsAndOwners, current: ShardConfig, request: bytes) -> ConfigState:
         """Store the cleanup tasks, and post the configuration, that follow from the survey."""
         controller = self._controller
         answers, decision = survey
@@ -343,7 +351,10 @@ class Rebuild:
         # A recovery looks among the members for frozen copies of the shards that it brings back.
         orphans = set(decision.orphans)
         holders = {
-            gid for gid, held in answers.items() for shard in held.shards.keys() & orphans if _has_copy(held, shard)
+            gid
+            for gid, held in answers.items()
+            for shard in held.shards.keys() & orphans
+            if _has_full_copy(held, shard)
         }
         members = sorted({*decision.owners, *left_out, *holders} - {NO_OWNER_GID})
         # A configuration needs a peer's name for each member, even for a lost one whose addresses nobody knows.
@@ -392,11 +403,11 @@ class Rebuild:
         await for_all_groups_joining_errors(list(self._groups()), self._peers.require_one_group)
         await for_all_groups_joining_errors(sorted(self._lost & self._groups().keys()), self._require_lost)
 
-    def _require_no_stand_in(self, survey: _Survey) -> None:
+    def _require_no_stand_in(self, survey: _HoldingsAndOwners) -> None:
         """Raise `Refused` if shards may look lost only because a group that has left answers for a silent one."""
         if survey.decision.orphans:
             for gid, held in survey.answers.items():
-                if not any(_has_copy(held, shard) for shard in held.shards):
+                if not any(_has_full_copy(held, shard) for shard in held.shards):
                     self._peers.require_named_group(gid)
 
     async def _require_lost(self, gid: int) -> None:
@@ -409,13 +420,13 @@ class Rebuild:
         """Return the addresses of all known groups that are not retired."""
         return {gid: self._peers.of(gid) for gid in sorted(self._peers.gids() - self._retired)}
 
-    async def _survey(self, epoch: int) -> _Survey:
+    async def _survey(self, epoch: int) -> _HoldingsAndOwners:
         """Ask all groups that are not lost, including those that become known meanwhile, and decide on the owners.
 
         Unless `epoch` is 0, each group refuses older controllers from then on, so its answer stays true. Raises
         `Refused` if a group does not answer, or if an owner stays unknown.
         """
-        answers: dict[int, Holdings] = {}
+        answers: dict[int, ShardListing] = {}
         until = trio.current_time() + WAIT_FOR_MORE_GROUPS_S
         while True:
             unasked = {gid: at for gid, at in self._groups().items() if gid not in answers and gid not in self._lost}
@@ -423,7 +434,9 @@ class Rebuild:
             if self._groups().keys() - answers.keys() - self._lost:
                 continue  # another group has called meanwhile, and may have a later copy
             try:
-                return _Survey(answers, decide_owners(self._controller.shards, answers, self._lost, self._retired))
+                return _HoldingsAndOwners(
+                    answers, decide_owners(self._controller.shards, answers, self._lost, self._retired)
+                )
             except OwnerUnknown as unclear:
                 for gid, addresses in unclear.hints.items():
                     self._peers.hinted[gid] = {peer_name(gid, n): address for n, address in enumerate(addresses)}
@@ -434,8 +447,8 @@ class Rebuild:
                     raise
                 await trio.sleep(0.1)
 
-    async def _ask_for_holdings(self, groups: Addresses, epoch: int) -> dict[int, Holdings]:
-        answers: dict[int, Holdings] = {}
+    async def _ask_for_holdings(self, groups: PeerAddressesByGid, epoch: int) -> dict[int, ShardListing]:
+        answers: dict[int, ShardListing] = {}
         refusals: list[Refused] = []
 
         async def ask(gid: int) -> None:
@@ -454,13 +467,13 @@ class Rebuild:
             except Refused as refusal:
                 refusals.append(refusal)
 
-        await for_all(groups, ask)
+        await for_all_concurrently(groups, ask)
         if refusals:
             raise refusals[0]
         if silent := sorted(groups.keys() - answers.keys()):
             options = command("", lost=silent)
             advice = f"start a majority of the peers and try again, or go on with {options}"
-            raise Refused(format_no_answer(format_numbers("group", silent), REPAIR_CALL_TIMEOUT_S, advice))
+            raise Refused(format_no_answer_refusal(format_numbers("group", silent), REPAIR_CALL_TIMEOUT_S, advice))
         return dict(sorted(answers.items()))
 
     def _description(self, answers: Collection[int], members: Collection[int], decision: OwnershipDecision) -> str:
@@ -479,11 +492,11 @@ class Rebuild:
         return "; ".join(parts)
 
 
-def _has_copy(held: Holdings, shard: int) -> bool:
+def _has_full_copy(held: ShardListing, shard: int) -> bool:
     return shard in held.shards and held.shards[shard].state in _FULL_COPY_STATES
 
 
-def _epoch_after(seen: Collection[int], now_ms: int, request: bytes) -> int:
+def _choose_new_epoch(seen: Collection[int], now_ms: int, request: bytes) -> int:
     """Choose an epoch above all earlier ones, because groups and clients trust the controllers with the highest.
 
     The result is above all epochs in `seen`, and above the wall time `now_ms`. Earlier epochs were also taken from the

@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 from itertools import chain, combinations
 
 from shardkv.ctrler.directory import GroupClientFactory
-from shardkv.ctrler.groups import shard_statuses
-from shardkv.ctrler.identities import GroupView, group_views
-from shardkv.ctrler.request_types import Addresses
+from shardkv.ctrler.groups import fetch_shard_statuses
+from shardkv.ctrler.identities import GroupView, fetch_group_views
+from shardkv.ctrler.request_types import PeerAddressesByGid
 from shardkv.errors import Refused
 from shardkv.shell import command
 
@@ -24,8 +24,8 @@ class RebuildPeers:
     def __init__(
         self,
         group_at: GroupClientFactory,
-        named: Addresses,
-        used_groups: Addresses,
+        named: PeerAddressesByGid,
+        used_groups: PeerAddressesByGid,
         callers: Mapping[int, Collection[str]],
     ) -> None:
         self._group_at = group_at
@@ -70,11 +70,11 @@ class RebuildPeers:
         addresses = set(self.all_addresses(gid))
         if addresses == set(self._named.get(gid, {}).values()):
             return
-        views = self._views[gid] = await group_views(sorted(addresses), lambda at: self._group_at(gid, (at,)))
+        views = self._views[gid] = await fetch_group_views(sorted(addresses), lambda at: self._group_at(gid, (at,)))
 
         async def describe(address: str) -> str:
             peers = [other for other, view in views.items() if view.is_same_group(views[address])]
-            served = sum(row.state == "serving" for row in await shard_statuses(self._group_at(gid, (address,))))
+            served = sum(row.state == "serving" for row in await fetch_shard_statuses(self._group_at(gid, (address,))))
             return f"one at {', '.join(peers)} serves {served or 'none'} of the shards"
 
         for one, other in combinations(views, 2):

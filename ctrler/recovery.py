@@ -29,7 +29,7 @@ from shardkv.ctrler.rebuild import (
     require_feature_level_for_repair,
 )
 from shardkv.ctrler.records import ConfigState
-from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND, RECOVERY_KIND, Repairs, skip_versions
+from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND, RECOVERY_KIND, Repairs, raise_shard_version_floor
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.upgrade import raise_group_level
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -108,7 +108,7 @@ def _is_overtaken_by_other_recovery(unposted: RecoveryRequest, state: ConfigStat
     return bool(other_nums) and state.members.isdisjoint(lost)
 
 
-async def retire(
+async def retire_groups(
     controller: Controller,
     gids: Collection[int],
     arrived: frozenset[tuple[int, int]],
@@ -148,7 +148,7 @@ async def retire(
     await controller.cancel_if_involves(await controller.read_state(), gids)
 
 
-async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
+async def recover_groups(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
     """Give the shards of retired groups to others, wait until `shardkv recover` has sent them, and return the new
     number.
 
@@ -194,7 +194,8 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
 async def _require_no_other_recovery(controller: Controller, lost: Collection[int], request: bytes) -> None:
     """Raise `OtherRecovery` if a request other than `request` is stored for one of the `lost` groups.
 
-    Usually `retire` has refused such a conflict already. But a command of an earlier release sends it no request.
+    Usually `retire_groups` has refused such a conflict already. But a command of an earlier release sends it no
+    request.
     """
     for other in await recorded_recoveries(controller):
         if other.asked.id != request and not set(other.asked.lost).isdisjoint(lost):
@@ -235,7 +236,7 @@ def _config_after_recovery(
         raise Refused("no group is left to take the shards: name a new one with --to GID")
     owners = _owners_after_recovery(current, lost, order, eligible)
     try:
-        return ShardConfig(_num_after_recovery(current, order, repairs), owners, groups)
+        return ShardConfig(_config_num_after_recovery(current, order, repairs), owners, groups)
     except ValueError as error:
         # `ShardConfig` checks the groups and owners, which come from the operator's order.
         raise Refused(str(error)) from error
@@ -259,7 +260,7 @@ def _owners_after_recovery(
     return tuple(owners)
 
 
-def _num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Repairs) -> int:
+def _config_num_after_recovery(current: ShardConfig, order: RecoveryOrder, repairs: Repairs) -> int:
     """Choose a number above all that the lost groups have seen, because the keys' new versions are derived from it."""
     # `order.highest` is the highest number in the copies to recover from. If it is above ours, or a rebuild could not
     # ask some groups, the lost peers may have seen still higher ones. `CONFIG_NUMBER_MARGIN` is the margin for those.
@@ -282,14 +283,16 @@ async def _prepare_target(
         # A new group may begin at a lower level, and groups refuse a move between levels.
         await raise_group_level(group, level, REPAIR_CALL_TIMEOUT_S)
         if held:
-            await _serve_again(controller, group, held, num)
+            await _serve_held_copies_again(controller, group, held, num)
     except Unavailable as silence:
         # `Unavailable` would keep this request open, and it blocks all others for the lost groups. Nothing is posted
         # yet, so a refusal can end it, and the operator can choose another target.
         raise Refused(f"group {group.gid} is to take shards, and does not answer: {silence}") from silence
 
 
-async def _serve_again(controller: Controller, group: ShardGroup, shards: Collection[int], num: int) -> None:
+async def _serve_held_copies_again(
+    controller: Controller, group: ShardGroup, shards: Collection[int], num: int
+) -> None:
     """Make `group` serve the copies that it still has of these shards. Raises `Refused` or `Unavailable`."""
     # The cleanup must not delete these copies any more.
     await controller.cleaner.change_tasks(
@@ -301,7 +304,9 @@ async def _serve_again(controller: Controller, group: ShardGroup, shards: Collec
         # The cleanup may have deleted the copy meanwhile. A served one is fine: an earlier try may have kept it.
         if record is None or record.state not in (State.FROZEN, State.SERVING):
             raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
-        await skip_versions(group, shard, num)  # the lost group may have used the next versions for other values
+        await raise_shard_version_floor(
+            group, shard, num
+        )  # the lost group may have used the next versions for other values
         body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=REPAIR_CALL_TIMEOUT_S)
         if (reply := decode_reply(body, 0)).code is not Code.OK:
             raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")

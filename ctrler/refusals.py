@@ -14,7 +14,7 @@ CANCELLED_BEFORE_START_TEXT = f"it {_WAS_CANCELLED_TEXT} before it began"
 """The refusal of a change that was cancelled before it was posted."""
 
 
-def cancelled_text(num: int, cause: str) -> str:
+def format_cancelled_refusal(num: int, cause: str) -> str:
     """Format the refusal of the posted change `num`, which was cancelled. `cause` says why a controller cancelled it,
     and is empty if an operator did."""
     return f"change {num} {_WAS_CANCELLED_TEXT}" + (f": {cause}" if cause else "")
@@ -26,7 +26,8 @@ def parse_cancel_cause(reason: str) -> str:
 
 
 def is_cancelled_after_post(reason: str) -> bool:
-    """Return whether a refusal is from `cancelled_text`. Only such a change has used up a configuration number."""
+    """Return whether a refusal is from `format_cancelled_refusal`. Only such a change has used up a configuration
+    number."""
     return re.match(rf"change \d+ {_WAS_CANCELLED_TEXT}", reason) is not None
 
 
@@ -35,11 +36,11 @@ def is_cancelled_refusal(reason: str) -> bool:
     return _WAS_CANCELLED_TEXT in reason
 
 
-def format_no_answer(groups: str, limit_s: float, advice: str) -> str:
+def format_no_answer_refusal(groups: str, limit_s: float, advice: str) -> str:
     """Format the refusal of a rebuild because `groups`, such as "groups 1, 2", did not answer within `limit_s`."""
     return f"{_NO_ANSWER_TEXT} {groups} in {limit_s:g} s: {advice}"
 
 
 def is_no_answer_refusal(reason: str) -> bool:
-    """Return whether a refusal is from `format_no_answer`."""
+    """Return whether a refusal is from `format_no_answer_refusal`."""
     return _NO_ANSWER_TEXT in reason

@@ -123,7 +123,7 @@ def unpack_repairs(value: bytes | None) -> Repairs:
     )
 
 
-async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
+async def raise_shard_version_floor(group: ShardGroup, shard: int, num: int) -> None:
     """Make `group` give future writes to `shard` higher versions than any key can have had before configuration `num`.
 
     Call this before a group serves an old copy of a shard again, if the shard had moved on to a group that is now lost

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from shardkv.peer.tokens import Grant
 
-Addresses = Mapping[int, Mapping[str, str]]
+PeerAddressesByGid = Mapping[int, Mapping[str, str]]
 """The addresses of several groups, as {gid: {peer name: address}}."""
 
 
@@ -24,7 +24,7 @@ class RecoveryOrder(NamedTuple):
 
     lost: Sequence[int]
     """The groups whose shards must get new owners."""
-    new_groups: Addresses
+    new_groups: PeerAddressesByGid
     """The groups that get the shards. If there are none, the remaining members get them."""
     highest: int
     """The highest configuration number in the copies to recover from. The new one will be higher."""
@@ -120,7 +120,7 @@ class RebuildConfig(NamedTuple):
 
     request_id: bytes
     """The id that identifies repeats. An empty one matches none."""
-    groups: Addresses
+    groups: PeerAddressesByGid
     """The groups that the operator knows of. The controllers also ask others that they learn of."""
     lost: Sequence[int]
     """The groups that the operator declares lost, for which the rebuild does not wait."""
@@ -253,7 +253,7 @@ class RetireGroups(NamedTuple):
     """The operator's request, or None if the command sends none, as those of earlier releases do."""
 
 
-class PassOn(NamedTuple):
+class ForwardCommand(NamedTuple):
     """A request to forward a command of `shardkv recover` to a group, because only peers may install shards."""
 
     gid: int
@@ -281,6 +281,6 @@ DirectRequest = (
     | ListRepairs
     | GetOverview
     | RetireGroups
-    | PassOn
+    | ForwardCommand
 )
 """The requests that the leader answers without queueing them, also while a change runs."""

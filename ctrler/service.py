@@ -38,9 +38,9 @@ from shardkv.ctrler.config_store import (
 from shardkv.ctrler.controller import Controller, NotRunning
 from shardkv.ctrler.copy_progress import Phase
 from shardkv.ctrler.directory import GroupClientFactory
-from shardkv.ctrler.first_change import REBUILD_OR_RESTORE_ADVICE, RESTORE_IN_PROGRESS_KEY, unpack_restoring
+from shardkv.ctrler.first_change import REBUILD_OR_RESTORE_ADVICE, RESTORE_IN_PROGRESS_KEY, unpack_restore_in_progress
 from shardkv.ctrler.leader_loop import LEADER_REPLACED_TEXT, LeaderLoop
-from shardkv.ctrler.recovery import forward_command_to_group, recorded_recoveries, retire
+from shardkv.ctrler.recovery import forward_command_to_group, recorded_recoveries, retire_groups
 from shardkv.ctrler.refusals import CANCELLED_BEFORE_START_TEXT
 from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, unpack_repairs
 from shardkv.ctrler.request_types import (
@@ -48,6 +48,7 @@ from shardkv.ctrler.request_types import (
     ChangeRequest,
     DirectRequest,
     ForgetGroup,
+    ForwardCommand,
     GetHistory,
     GetOverview,
     GetRequestState,
@@ -56,7 +57,6 @@ from shardkv.ctrler.request_types import (
     GrantToken,
     ListRepairs,
     ListTokens,
-    PassOn,
     Query,
     ReportAddresses,
     ReportMembers,
@@ -397,10 +397,10 @@ class ControllerService:
                 await self._store_member_report(request)
             case ReportAddresses(gid, addresses):
                 return await self._store_address_report(gid, addresses)
-            case PassOn(gid, command):
+            case ForwardCommand(gid, command):
                 return await forward_command_to_group(controller, gid, command)
             case RetireGroups(gids, arrived, recovery):
-                await retire(controller, gids, arrived, recovery, self._level.committed())
+                await retire_groups(controller, gids, arrived, recovery, self._level.committed())
             # STANDING and the list of tokens come here only at a new leader, whose state may still be behind.
             case GetStanding():
                 await controller.read_state()  # after this read, the peer's own state is up to date
@@ -452,7 +452,9 @@ class ControllerService:
         pending = await self.controller.pending_rebuild_or_restore()
         without_identity = await self.controller.directory.groups_without_identity()
         source = (
-            unpack_restoring(_read_record(self.machine, self.group.view, RESTORE_IN_PROGRESS_KEY))[0] if pending else ""
+            unpack_restore_in_progress(_read_record(self.machine, self.group.view, RESTORE_IN_PROGRESS_KEY))[0]
+            if pending
+            else ""
         )
         peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
         # Controllers without a configuration know only the groups that have called them.

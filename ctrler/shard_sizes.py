@@ -9,8 +9,8 @@ from math import inf
 
 import trio
 
-from shardkv.ctrler.fan_out import for_all
-from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, MAX_GROUP_CALL_TIMEOUT_S, ShardGroup, held_shards
+from shardkv.ctrler.fan_out import for_all_concurrently
+from shardkv.ctrler.groups import GROUP_CALL_TIMEOUT_S, MAX_GROUP_CALL_TIMEOUT_S, ShardGroup, fetch_held_shards_reply
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, RunningChangeRecord
 from shardkv.errors import KvError, Unavailable
 from shardkv.raftlog.codec import CodecError
@@ -60,7 +60,9 @@ class ShardSizes:
             return -1 - move.shard if status is not None and status.state == "frozen" else move.shard
 
         with trio.move_on_after(2 * GROUP_CALL_TIMEOUT_S):
-            await for_all({move.source.gid: move.source for move in moves if move.source is not None}.values(), ask)
+            await for_all_concurrently(
+                {move.source.gid: move.source for move in moves if move.source is not None}.values(), ask
+            )
         return sorted(moves, key=place)
 
     async def _fetch_statuses(self, group: ShardGroup) -> list[ShardStatus]:
@@ -70,7 +72,7 @@ class ShardSizes:
                 # Only the leader answers TICK, so STATUS goes there first. A lagging peer could call a large shard
                 # small.
                 await group.call(Method.TICK, [0], deadline_s=timeout_s, attempt_s=timeout_s)
-                reply = await held_shards(group, timeout_s, timeout_s)
+                reply = await fetch_held_shards_reply(group, timeout_s, timeout_s)
                 return statuses_of(reply) if reply.code is Code.OK else []
             except CodecError:
                 return []  # the next step reports a group that replies in another format

@@ -18,13 +18,13 @@ from shardkv.ctrler.groups import ShardGroup
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import FeatureLevelControl, NotRaised
-from shardkv.store.failpoints import remote_step
+from shardkv.store.failpoints import remote_step_failpoints
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import Reply, decode_reply, level_in, reason_of
 
-UPGRADE_CONTROLLERS_STEP = remote_step("upgrade.controllers", "the controllers take a higher level")
-UPGRADE_GROUP_STEP = remote_step("upgrade.group", "a group is told the cluster's level")
+UPGRADE_CONTROLLERS_STEP = remote_step_failpoints("upgrade.controllers", "the controllers take a higher level")
+UPGRADE_GROUP_STEP = remote_step_failpoints("upgrade.group", "a group is told the cluster's level")
 
 GROUP_UPGRADE_TIMEOUT_S = 10.0
 """How long to wait for a group to raise its level. Changes wait meanwhile."""

@@ -65,7 +65,7 @@ VOTE_REPLY_BEHIND_TAG = 11
 HEARTBEAT_TAGS_BY_FLAGS = {(False, False): 5, (True, False): 12, (False, True): 13, (True, True): 14}
 """The tags of a `Heartbeat`, by `needed` and `no_lease`."""
 
-MAX_INT = 1 << 63
+INT_LIMIT = 1 << 63
 """All integers must be below this."""
 MAX_NESTING_DEPTH = 32
 """How deep arrays may be nested. Ours need 4 levels."""
@@ -170,12 +170,12 @@ def read_head(data: bytes, at: int) -> tuple[int, int, int]:
 
 
 MAX_TEXT_BYTES = 256 << 10
-"""The limit that `find_end` puts on the text in one value. Keys and values are bytes, so no request needs much text,
-and decoded text can take four times its encoded length. Byte strings after the start of a map count too: if a key
+"""The limit that `find_value_end` puts on the text in one value. Keys and values are bytes, so no request needs much
+text, and decoded text can take four times its encoded length. Byte strings after the start of a map count too: if a key
 occurs twice, cbor2 puts it into an error message."""
 
 
-def find_end(data: bytes, at: int, items_max: int) -> int:
+def find_value_end(data: bytes, at: int, items_max: int) -> int:
     """Return where the CBOR value at `at` ends, without building it, which is safe for bytes from anybody.
 
     Raises `CodecError` if the value has more than `items_max` items, more than `MAX_TEXT_BYTES` of text, or lacks
@@ -216,7 +216,7 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
     The data is read as a file, because `cbor2.loads` ignores what follows a value.
     """
     if items_max is not None and len(data) > items_max:
-        find_end(data, 0, items_max)
+        find_value_end(data, 0, items_max)
     file = BytesIO(data)
     try:
         value = cbor2.CBORDecoder(
@@ -247,19 +247,19 @@ def loads_stored(data: bytes) -> Any:
     return loads(data, MAX_CBOR_ITEMS_FROM_DISK)
 
 
-def _int(value: Any) -> int:
-    if type(value) is not int or not 0 <= value < MAX_INT:
+def _checked_int(value: Any) -> int:
+    if type(value) is not int or not 0 <= value < INT_LIMIT:
         raise CodecError(f"not an integer in range: {short_repr(value)}")
     return value
 
 
-def _bool(value: Any) -> bool:
+def _checked_bool(value: Any) -> bool:
     if type(value) is not bool:
         raise CodecError(f"not a boolean: {short_repr(value)}")
     return value
 
 
-def _bytes(value: Any) -> bytes:
+def _checked_bytes(value: Any) -> bytes:
     if type(value) is not bytes:
         raise CodecError(f"not bytes: {short_repr(value)}")
     return value
@@ -282,7 +282,7 @@ def pack_log_id(log_id: LogId) -> list[int]:
 def unpack_log_id(value: Any) -> LogId:
     """Decode a position. Raises `CodecError`."""
     term, index = checked_array(value, 2)
-    return LogId(_int(term), _int(index))
+    return LogId(_checked_int(term), _checked_int(index))
 
 
 def pack_entry(entry: Entry) -> list[Any]:
@@ -306,11 +306,11 @@ def unpack_entry(value: Any) -> Entry:
     unknown level is not looked at: the caller must refuse such an entry."""
     term, index, kind, level, time_ms, data = checked_array(value, 6)
     for number in (term, index, level, time_ms):
-        if type(number) is not int or not 0 <= number < MAX_INT:
+        if type(number) is not int or not 0 <= number < INT_LIMIT:
             raise CodecError(f"not an integer in range: {short_repr(number)}")
     if type(kind) is not int or kind not in _ENTRY_KINDS_BY_NUMBER:
         raise CodecError(f"unknown kind of entry: {short_repr(kind)}")
-    if len(_bytes(data)) > MAX_ENTRY_BYTES:
+    if len(_checked_bytes(data)) > MAX_ENTRY_BYTES:
         raise CodecError(f"an entry has {len(data)} bytes; at most {MAX_ENTRY_BYTES} are allowed")
     if kind == _MEMBERSHIP_ENTRY_KIND and level <= HIGHEST_LEVEL and unpack_membership(loads(data)).level != level:
         raise CodecError(f"an entry of level {level} has a membership of another level")
@@ -334,12 +334,12 @@ def unpack_membership(value: Any) -> Membership:
         decoded = []
         for item in checked_array(items):
             peer, incarnation = checked_array(item, 2)
-            decoded.append(Member(_int(peer), _int(incarnation)))
+            decoded.append(Member(_checked_int(peer), _checked_int(incarnation)))
         return tuple(decoded)
 
     # The full form is [voters, learners, level, next id, additions]. Each of the last three exists only from some level
     # on, and the last two are written only if they are needed. Above `HIGHEST_LEVEL` their meaning is not known.
-    level = _int(value[2]) if len(checked_array(value)) > 2 else FIRST_LEVEL
+    level = _checked_int(value[2]) if len(checked_array(value)) > 2 else FIRST_LEVEL
     has_additions = features.STORED_ADMIN_REQUESTS <= level <= HIGHEST_LEVEL and len(value) == 5
     numbered = has_additions or (features.MEMBER_CHANGES <= level <= HIGHEST_LEVEL and len(value) == 4)
     additions = tuple(map(_unpack_addition, checked_array(value[4]))) if has_additions else ()
@@ -349,7 +349,9 @@ def unpack_membership(value: Any) -> Membership:
     voters, learners = checked_array(value, None if level > HIGHEST_LEVEL or numbered else plain_length)[:2]
     try:
         # With 0 for the next id, `Membership` takes the one after its highest member.
-        return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0, additions)
+        return Membership(
+            members(voters), members(learners), level, _checked_int(value[3]) if numbered else 0, additions
+        )
     except CodecError:
         raise  # it is a `ValueError` too, and has its text already
     except ValueError as error:
@@ -360,7 +362,7 @@ def _unpack_addition(value: Any) -> Addition:
     peer, address, disk = checked_array(value, 3)
     if type(address) is not str or not address.isprintable():
         raise CodecError(f"not an address: {short_repr(address)}")
-    return Addition(_int(peer), address, _int(disk))
+    return Addition(_checked_int(peer), address, _checked_int(disk))
 
 
 def pack_hard_state(hard: HardState) -> list[Any]:
@@ -369,7 +371,7 @@ def pack_hard_state(hard: HardState) -> list[Any]:
     return [*row, pack_log_id(hard.recover_to), pack_log_id(hard.highest), pack_log_id(hard.log_end)]
 
 
-_MODES_BY_NUMBER = {int(mode): mode for mode in VotingMode}
+_VOTING_MODES_BY_NUMBER = {int(mode): mode for mode in VotingMode}
 
 
 def unpack_hard_state(value: Any) -> HardState:
@@ -378,22 +380,22 @@ def unpack_hard_state(value: Any) -> HardState:
     if len(items) == 5:
         items = [*items, [0, 0], [0, 0]]
     term, vote, commit, mode, recover_to, highest, ends = checked_array(items, 7)
-    if type(mode) is not int or mode not in _MODES_BY_NUMBER:
+    if type(mode) is not int or mode not in _VOTING_MODES_BY_NUMBER:
         raise CodecError(f"unknown mode of a peer: {short_repr(mode)}")
     return HardState(
-        _int(term),
-        None if vote is None else _int(vote),
-        _int(commit),
-        _MODES_BY_NUMBER[mode],
+        _checked_int(term),
+        None if vote is None else _checked_int(vote),
+        _checked_int(commit),
+        _VOTING_MODES_BY_NUMBER[mode],
         unpack_log_id(recover_to),
         unpack_log_id(highest),
         unpack_log_id(ends),
     )
 
 
-def _unpack_snapshot(value: Any) -> tuple[int, LogId]:
-    incarnation, log_id = checked_array(value, 2)
-    return (_int(incarnation), unpack_log_id(log_id))
+def _unpack_snapshot_id(value: Any) -> tuple[int, LogId]:
+    state_number, log_id = checked_array(value, 2)
+    return (_checked_int(state_number), unpack_log_id(log_id))
 
 
 def encode_message(message: Message) -> list[Any]:
@@ -429,15 +431,21 @@ def encode_message(message: Message) -> list[Any]:
 
 def _decode_append_entries(term: Any, prev: Any, entries: Any, commit: Any, context: Any) -> Message:
     items = tuple(unpack_entry(e) for e in checked_array(entries))
-    return AppendEntries(_int(term), unpack_log_id(prev), items, _int(commit), _int(context))
+    return AppendEntries(_checked_int(term), unpack_log_id(prev), items, _checked_int(commit), _checked_int(context))
 
 
 def _decode_append_reply(
     term: Any, match: Any, prev_index: Any, hint: Any, conflict_term: Any, context: Any, counts: Any
 ) -> Message:
-    matched = None if match is None else _int(match)
+    matched = None if match is None else _checked_int(match)
     return AppendReply(
-        _int(term), matched, _int(prev_index), _int(hint), _int(conflict_term), _int(context), _bool(counts)
+        _checked_int(term),
+        matched,
+        _checked_int(prev_index),
+        _checked_int(hint),
+        _checked_int(conflict_term),
+        _checked_int(context),
+        _checked_bool(counts),
     )
 
 
@@ -453,33 +461,54 @@ def _decode_snapshot_chunk(
     may_drop_state: Any,
 ) -> Message:
     return SnapshotChunk(
-        _int(term),
-        _unpack_snapshot(snapshot),
+        _checked_int(term),
+        _unpack_snapshot_id(snapshot),
         unpack_membership(membership),
-        _int(number),
-        _bool(last),
-        _bytes(data),
-        _int(crc),
-        _int(size),
-        _bool(may_drop_state),
+        _checked_int(number),
+        _checked_bool(last),
+        _checked_bytes(data),
+        _checked_int(crc),
+        _checked_int(size),
+        _checked_bool(may_drop_state),
     )
 
 
 def _decode_vote_reply(t: Any, granted: Any, pre: Any, time_ms: Any, wall_ms: Any, behind: bool = False) -> Message:
-    return VoteReply(_int(t), _bool(granted), _bool(pre), _int(time_ms), _int(wall_ms), behind)
+    return VoteReply(
+        _checked_int(t),
+        _checked_bool(granted),
+        _checked_bool(pre),
+        _checked_int(time_ms),
+        _checked_int(wall_ms),
+        behind,
+    )
 
 
 def _decode_heartbeat(
     flags: tuple[bool, bool], t: Any, commit: Any, context: Any, first: Any, idle: Any, time_ms: Any
 ) -> Message:
-    return Heartbeat(_int(t), _int(commit), _int(context), _int(first), _bool(idle), _int(time_ms), *flags)
+    return Heartbeat(
+        _checked_int(t),
+        _checked_int(commit),
+        _checked_int(context),
+        _checked_int(first),
+        _checked_bool(idle),
+        _checked_int(time_ms),
+        *flags,
+    )
 
 
 def _decode_heartbeat_reply(
     t: Any, match: Any, context: Any, counts: Any, no_space: Any, needs_snapshot: Any, received: Any
 ) -> Message:
     return HeartbeatReply(
-        _int(t), _int(match), _int(context), _bool(counts), _bool(no_space), _bool(needs_snapshot), _int(received)
+        _checked_int(t),
+        _checked_int(match),
+        _checked_int(context),
+        _checked_bool(counts),
+        _checked_bool(no_space),
+        _checked_bool(needs_snapshot),
+        _checked_int(received),
     )
 
 
@@ -490,11 +519,11 @@ def _decode_snapshot_reply(term: Any, snapshot: Any, wanted: Any, installed: Any
     if type(space) is not int or space not in _SNAPSHOT_SPACES_BY_NUMBER:
         raise CodecError(f"unknown space: {short_repr(space)}")
     return SnapshotReply(
-        _int(term),
-        _unpack_snapshot(snapshot),
-        _int(wanted),
-        _bool(installed),
-        _bytes(after),
+        _checked_int(term),
+        _unpack_snapshot_id(snapshot),
+        _checked_int(wanted),
+        _checked_bool(installed),
+        _checked_bytes(after),
         _SNAPSHOT_SPACES_BY_NUMBER[space],
     )
 
@@ -502,7 +531,9 @@ def _decode_snapshot_reply(term: Any, snapshot: Any, wanted: Any, installed: Any
 _MESSAGE_DECODERS_BY_TAG: dict[int, tuple[int, Callable[..., Message]]] = {
     _REQUEST_VOTE_TAG: (
         4,
-        lambda t, last, pre, tr: RequestVote(_int(t), unpack_log_id(last), _bool(pre), _bool(tr)),
+        lambda t, last, pre, tr: RequestVote(
+            _checked_int(t), unpack_log_id(last), _checked_bool(pre), _checked_bool(tr)
+        ),
     ),
     _VOTE_REPLY_TAG: (5, _decode_vote_reply),
     VOTE_REPLY_BEHIND_TAG: (5, partial(_decode_vote_reply, behind=True)),
@@ -510,11 +541,14 @@ _MESSAGE_DECODERS_BY_TAG: dict[int, tuple[int, Callable[..., Message]]] = {
     _APPEND_REPLY_TAG: (7, _decode_append_reply),
     **{tag: (6, partial(_decode_heartbeat, flags)) for flags, tag in HEARTBEAT_TAGS_BY_FLAGS.items()},
     _HEARTBEAT_REPLY_TAG: (7, _decode_heartbeat_reply),
-    _TRANSFER_NOW_TAG: (1, lambda t: TransferNow(_int(t))),
+    _TRANSFER_NOW_TAG: (1, lambda t: TransferNow(_checked_int(t))),
     _SNAPSHOT_CHUNK_TAG: (9, _decode_snapshot_chunk),
     _SNAPSHOT_REPLY_TAG: (6, _decode_snapshot_reply),
-    _STATE_HASH_TAG: (3, lambda t, at, state_hash: StateHash(_int(t), unpack_log_id(at), _bytes(state_hash))),
-    _LEADER_LOST_TAG: (2, lambda t, last: LeaderLost(_int(t), unpack_log_id(last))),
+    _STATE_HASH_TAG: (
+        3,
+        lambda t, at, state_hash: StateHash(_checked_int(t), unpack_log_id(at), _checked_bytes(state_hash)),
+    ),
+    _LEADER_LOST_TAG: (2, lambda t, last: LeaderLost(_checked_int(t), unpack_log_id(last))),
 }
 """The number of fields and the decoder, by tag."""
 

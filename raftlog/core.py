@@ -38,7 +38,7 @@ from typing import Any, assert_never
 
 from shardkv.raftlog import election, failover, follower, leadership, member_rules, rollback
 from shardkv.raftlog.config import RaftConfig
-from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD_LINE
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
     AppendEntries,
@@ -146,8 +146,8 @@ class RaftCore:
                     leader.transfer_to = None  # or it would go on refusing proposals
                     state.mark("transfer timed out")
                 if now >= leader.next_heartbeat:
-                    member_rules.promote(state, leader, now)
-                    leadership.on_heartbeat_time(state, leader, now)
+                    member_rules.maybe_promote_learner(state, leader, now)
+                    leadership.on_heartbeat_timer(state, leader, now)
                 else:
                     # Between heartbeats, a late read or append may need an extra one.
                     leadership.send_hedge_heartbeat(state, leader, now)
@@ -175,7 +175,7 @@ class RaftCore:
         state = self.state
         if (
             isinstance(state.role, Leader)
-            and (to := leadership.best_successor(state, state.role, within_s)) is not None
+            and (to := leadership.successor_for_slow_disk(state, state.role, within_s)) is not None
         ):
             state.mark("slow disk")
             state.send(to, TransferNow(state.term))
@@ -189,7 +189,7 @@ class RaftCore:
             return
         if not leadership.has_quorum(state, state.role, now):
             state.mark("check-quorum")
-            state.note(NO_MAJORITY_HEARD)
+            state.note(NO_MAJORITY_HEARD_LINE)
             state.follow(None, now)
 
     def end_idle(self, now: float) -> bool:
@@ -237,7 +237,7 @@ class RaftCore:
         assert envelope.to == state.me, f"a message for peer {envelope.to} at peer {state.me}"
         self._check_quorum(now)
         message = envelope.message
-        if isinstance(message, AppendEntries) and not follower.well_formed(message):
+        if isinstance(message, AppendEntries) and not follower.is_well_formed_append(message):
             state.mark("malformed append")
             return
         if not self._apply_term_rule(envelope.sender, message, now):
@@ -376,7 +376,7 @@ class RaftCore:
         state.at(now)
         self._check_quorum(now)
         if isinstance(state.role, Leader):
-            leadership.read(state, state.role, token)
+            leadership.queue_read(state, state.role, token)
         else:
             state.reads_done.append(ReadDone(token, False))
 
@@ -412,7 +412,7 @@ class RaftCore:
         """Return whether writes that need space must be refused: this peer is short of disk space, or it leads a group
         in which no majority has enough. During a hand-over the result is False."""
         role = self.state.role
-        return leadership.short_of_space(self.state, role) if isinstance(role, Leader) else self.state.no_space
+        return leadership.must_refuse_for_space(self.state, role) if isinstance(role, Leader) else self.state.no_space
 
     def transfer(self, to: PeerId, now: float) -> bool:
         """Begin to hand the leadership to the peer `to`, which takes over as soon as it has the whole log. Proposals
@@ -492,7 +492,7 @@ class RaftCore:
             # That election may have ended meanwhile, and the vote must not count in a later pre-vote.
             elif isinstance(state.role, Candidate) and not state.role.pre:
                 state.role.votes[state.me] = True
-                if election.won(state):
+                if election.has_won(state):
                     leadership.become_leader(state, now)
 
     def _maybe_recovered(self) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from shardkv.raftlog import features
 from shardkv.raftlog.follower import end_idle
 from shardkv.raftlog.group_clock import VoterClockOffsets
-from shardkv.raftlog.journal_lines import Cause
+from shardkv.raftlog.journal_lines import ElectionCause
 from shardkv.raftlog.messages import RequestVote, VoteReply
 from shardkv.raftlog.state import Candidate, CoreState, Follower, Leader
 from shardkv.raftlog.types import PeerId
@@ -32,7 +32,7 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
         candidate.votes[state.me] = True
         state.note("pre-candidate")
         _request_votes(state, candidate)
-        return won(state)
+        return has_won(state)
     cause, leader = _election_cause(state, transfer)
     state.set_term(state.term + 1)
     state.reset_election_timer(now)
@@ -46,18 +46,18 @@ def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool =
     return False
 
 
-def _election_cause(state: CoreState, transfer: bool) -> tuple[Cause, PeerId | None]:
+def _election_cause(state: CoreState, transfer: bool) -> tuple[ElectionCause, PeerId | None]:
     """Return, for the journal, why this peer starts an election, and who led the term that it leaves (None if
     unknown)."""
     if state.last_leader is None:
-        return Cause.START, None
+        return ElectionCause.START, None
     term, leader = state.last_leader
     if term != state.term:
-        return Cause.TIMEOUT, None
+        return ElectionCause.TIMEOUT, None
     if transfer:
-        return Cause.HAND_OVER, leader
+        return ElectionCause.HAND_OVER, leader
     dead = state.loss.lost and state.loss.without_lease == state.last_leader
-    return Cause.DEAD_LEADER if dead else Cause.TIMEOUT, leader
+    return ElectionCause.DEAD_LEADER if dead else ElectionCause.TIMEOUT, leader
 
 
 def _request_votes(state: CoreState, candidate: Candidate) -> None:
@@ -84,7 +84,7 @@ def resend_vote_requests(state: CoreState, candidate: Candidate, now: float) -> 
         _request_votes(state, candidate)
 
 
-def won(state: CoreState) -> bool:
+def has_won(state: CoreState) -> bool:
     """Return whether a majority of the voters has voted for this peer, which must be a candidate."""
     role = state.role
     assert isinstance(role, Candidate)
@@ -92,7 +92,7 @@ def won(state: CoreState) -> bool:
     return granted >= state.membership.quorum
 
 
-def lost(state: CoreState) -> bool:
+def has_lost(state: CoreState) -> bool:
     """Return whether so many voters have refused this candidate that it can no longer get a majority."""
     role = state.role
     assert isinstance(role, Candidate)
@@ -207,9 +207,9 @@ def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: flo
     if message.granted and message.term != asked_term:
         return False  # granted for another election
     role.votes[sender] = message.granted or role.votes.get(sender, False)  # a late refusal does not cancel a vote
-    if won(state):
+    if has_won(state):
         return True
-    if lost(state):
+    if has_lost(state):
         state.mark("election lost")
         state.follow(None, now)
     return False

@@ -40,7 +40,7 @@ def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
     if not loss.lost:
         loss.lost = True
         state.mark("leader lost")
-    if _would_vote(state, now):
+    if _may_join_failover(state, now):
         for voter in state.membership.voters:
             if voter.id not in (state.me, peer):
                 state.send(voter.id, LeaderLost(state.term, state.log.last))
@@ -54,7 +54,7 @@ def on_leader_lost(state: CoreState, sender: PeerId, message: LeaderLost, now: f
     _schedule_pre_vote(state, now)
 
 
-def _would_vote(state: CoreState, now: float) -> bool:
+def _may_join_failover(state: CoreState, now: float) -> bool:
     # Just after a restart (`quiet_until`) it may have forgotten a leader that holds a lease.
     return state.electable and now >= state.quiet_until
 
@@ -65,7 +65,7 @@ def _schedule_pre_vote(state: CoreState, now: float) -> None:
     loss = state.loss
     # Others' reports are not enough: this peer must have lost the leader too. Then `without_lease` names that leader;
     # its test is only for the type checker.
-    if not loss.lost or loss.without_lease is None or not _would_vote(state, now) or state.needs_snapshot:
+    if not loss.lost or loss.without_lease is None or not _may_join_failover(state, now) or state.needs_snapshot:
         return
     term, leader = loss.without_lease
     if term != state.term:

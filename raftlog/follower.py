@@ -44,7 +44,7 @@ def end_idle(state: CoreState, role: Follower, now: float) -> None:
         _reply_to_heartbeat(state, role.leader, role, 0)
 
 
-def well_formed(message: AppendEntries) -> bool:
+def is_well_formed_append(message: AppendEntries) -> bool:
     """Return whether the entries of a message are consistent: they follow `prev` without a gap, their terms never
     decrease, and no term is greater than the sender's."""
     last = message.prev
@@ -117,7 +117,7 @@ def _refuse_append(state: CoreState, sender: PeerId, message: AppendEntries, hin
     state.mark("append refused")
     if not message.entries:
         # An empty append names a position that this peer has acknowledged. If that is missing, it may have gone back.
-        rollback.on_missing_acknowledged(state, message.prev)
+        rollback.on_acknowledged_entry_missing(state, message.prev)
     reply = AppendReply(
         state.term, None, message.prev.index, hint, conflict_term, message.context, state.mode is VotingMode.VOTER
     )

@@ -33,9 +33,10 @@ TIME_FRESH_FOR_S = 5.0
 missed an adjustment. A leader that has not read it for longer does not catch up on the adjustment: it was paused or
 suspended, and another peer may have led."""
 
-MIN_LEADER_CLOCK_RATE, DELAYED_HEARTBEAT_MS = 0.5, 100
+MIN_LEADER_CLOCK_RATE, DELAYED_HEARTBEAT_THRESHOLD_MS = 0.5, 100
 """A leader's time never runs slower than `MIN_LEADER_CLOCK_RATE` times a follower's clock. A heartbeat whose time is
-`DELAYED_HEARTBEAT_MS` behind even that rate was delayed somewhere, for example in a socket during a suspend."""
+`DELAYED_HEARTBEAT_THRESHOLD_MS` behind even that rate was delayed somewhere, for example in a socket during a
+suspend."""
 
 CLOCK_JUMP_THRESHOLD_MS = 1000
 """If the group's time moves further than this against the wall clock at once, one of the two clocks was set. No gradual
@@ -56,7 +57,7 @@ class StoredTime(NamedTuple):
         return self.time_ms + max(wall_ms - self.wall_ms, 0)
 
 
-class StoreThreshold(NamedTuple):
+class StoreTimeThreshold(NamedTuple):
     """The limits beyond which a peer stores the group's time again: when it has moved against the wall clock by more
     than `moved_ms`, or has advanced by more than `age_ms`. The age matters only if the wall clock is set back while the
     peer is down."""
@@ -65,13 +66,13 @@ class StoreThreshold(NamedTuple):
     age_ms: float
 
 
-STORE_TIME_ALWAYS = StoreThreshold(-1, -1)
-STORE_TIME_WITH_OTHER_COMMIT = StoreThreshold(20, 1000)
+STORE_TIME_ALWAYS = StoreTimeThreshold(-1, -1)
+STORE_TIME_WITH_OTHER_COMMIT = StoreTimeThreshold(20, 1000)
 """The threshold for storing the time as a part of a commit that happens anyway."""
-STORE_TIME_IN_OWN_COMMIT = StoreThreshold(200, float("inf"))
+STORE_TIME_IN_OWN_COMMIT = StoreTimeThreshold(200, float("inf"))
 """The threshold for storing the time in a commit of its own. An adjustment can take days, so such a commit also waits
 until the adjustment has ended."""
-STORE_TIME_WHILE_ALARM_SET = StoreThreshold(200, 10_000)
+STORE_TIME_WHILE_ALARM_SET = StoreTimeThreshold(200, 10_000)
 """The threshold for storing the time in a commit of its own while the state machine has an alarm pending."""
 
 
@@ -112,7 +113,7 @@ class GroupClock:
         now = self._clock()
         if term == self._heard[0] and self._from_a_leader:
             least_ms = self._heard[1] + max(
-                MIN_LEADER_CLOCK_RATE * (now - self._known[1]) * 1000 - DELAYED_HEARTBEAT_MS, 0
+                MIN_LEADER_CLOCK_RATE * (now - self._known[1]) * 1000 - DELAYED_HEARTBEAT_THRESHOLD_MS, 0
             )
             if time_ms < least_ms:
                 return
@@ -162,7 +163,7 @@ class GroupClock:
         """Return whether the time or the wall clock was set since the last `take_time_to_store`."""
         return abs(self.guess_ms() - self._wall_ms() - self._gap[0]) > CLOCK_JUMP_THRESHOLD_MS
 
-    def take_time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
+    def take_time_to_store(self, threshold: StoreTimeThreshold) -> StoredTime | None:
         """Return the time that the caller must store now, and count it as stored. Return None if the stored time is
         still within `threshold`, or if the time is not known. With `STORE_TIME_IN_OWN_COMMIT`, also return None while
         an adjustment runs, or if no time was stored yet."""
@@ -174,7 +175,7 @@ class GroupClock:
         """Record that what `peek_time_to_store` has returned is stored."""
         self._stored = stored
 
-    def peek_time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
+    def peek_time_to_store(self, threshold: StoreTimeThreshold) -> StoredTime | None:
         """Return what `take_time_to_store` would, without counting it as stored. For a caller whose commit may not
         happen."""
         time_ms, wall_ms, stored = self.known_time_ms(), self._wall_ms(), self._stored

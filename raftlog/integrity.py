@@ -28,7 +28,7 @@ import trio
 
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, StoreThreshold
+from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, StoreTimeThreshold
 from shardkv.raftlog.maintenance import Maintenance
 from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.net.base import Transport
@@ -40,11 +40,11 @@ from shardkv.raftlog.storage import (
     append_entries,
     format_version_for_level,
     index_key,
-    write_base,
+    write_log_base,
 )
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, PeerId, VotingMode
 from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, Writer, WriteTxn
-from shardkv.store.failpoints import durable_step
+from shardkv.store.failpoints import durable_step_failpoints
 from shardkv.store.scrub import Scrubber
 from shardkv.store.stamp import STAMP_KEY, Stamp, write_stamp
 
@@ -128,7 +128,7 @@ class _IntegrityNode(Protocol):
     trouble: Callable[[str], Any]
 
     def save_again(self) -> None: ...
-    def store_time(self, threshold: StoreThreshold) -> None: ...
+    def store_time(self, threshold: StoreTimeThreshold) -> None: ...
 
 
 FORK_RECOVERY_ADVICE = "Replace it, or accept the loss: delete the file `forked` in its directory, and start it again"
@@ -178,7 +178,7 @@ class NodeStateHashChecker(HashComparison):
 # --- the scrub -------------------------------------------------------------------------------------------------------
 
 
-REWRITE_RECORD_STEP = durable_step("rewrite", "a damaged record of log/ is written again")
+REWRITE_RECORD_STEP = durable_step_failpoints("rewrite", "a damaged record of log/ is written again")
 
 _OUTCOME_REWRITTEN, _OUTCOME_DELETED, _OUTCOME_NOT_REPAIRED = "written again", "deleted", "not repaired in this pass"
 """The outcomes for a damaged record, as the operator reads them."""
@@ -336,7 +336,7 @@ class Scrub:
         base, membership = log.base, log.membership_at(log.base.index)
         match key:
             case b"base":
-                self._submit_repair(lambda txn: write_base(txn, base, membership))
+                self._submit_repair(lambda txn: write_log_base(txn, base, membership))
             case b"boot":
                 self._submit_repair(lambda txn: txn.put("meta", key, dumps(state.boot)))
             # A forming peer needs its disk ids. Its next start must see the damage, and refuse (`read_disk_ids`).

@@ -1,7 +1,7 @@
 """What must always be true of a Raft core and of a group, as code. Tests and simulations run these checks after every
 step.
 
-`check` looks at one core, `check_transition` at its change since the last check, and `check_effects` at what it
+`check_core` looks at one core, `check_transition` at its change since the last check, and `check_effects` at what it
 returns. `GroupHistoryChecker` watches all cores of a group, and remembers what they must never contradict (figure 3).
 
 **The rule of this module**: a check reads a core and never changes it. The checks of one core do not go through its
@@ -35,7 +35,7 @@ def _invariant_error(core: RaftCore, text: str) -> InvariantBroken:
 # --- one core ----------------------------------------------------------------------------------------------------
 
 
-def check(core: RaftCore) -> None:
+def check_core(core: RaftCore) -> None:
     """Check one core between two calls. Raises `InvariantBroken`."""
     state = core.state
     _check_positions(core, state)
@@ -121,7 +121,7 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
         _check_progress(core, peer, progress, last)
     # Both hold heartbeat rounds with waiting reads: those that a majority has answered, and the others.
     if leader.confirmed or leader.rounds:
-        _check_rounds(core, state, leader)
+        _check_read_rounds(core, state, leader)
     waiting, most = leader.waiting_reads(), state.config.reads_max
     if waiting > most:
         raise _invariant_error(core, f"{waiting} reads wait; at most {most} are allowed")
@@ -144,7 +144,7 @@ def _check_membership_change(core: RaftCore, state: CoreState, leader: Leader) -
         raise _invariant_error(core, f"a number may be used twice: after {old} comes {new}")
 
 
-def _check_rounds(core: RaftCore, state: CoreState, leader: Leader) -> None:
+def _check_read_rounds(core: RaftCore, state: CoreState, leader: Leader) -> None:
     contexts = [r.context for r in (*leader.confirmed, *leader.rounds)]
     if contexts != sorted(set(contexts)):
         raise _invariant_error(core, f"read rounds out of order: {contexts}")
@@ -269,13 +269,13 @@ def check_transition(before: CoreCapture, core: RaftCore) -> CoreCapture:
         raise _invariant_error(core, f"a position went back: {before} -> {after}")
     if after.ticket != 0 and after.ticket < before.ticket:  # 0 means that no save is under way
         raise _invariant_error(core, f"the number of the save went back: {before.ticket} -> {after.ticket}")
-    _check_log_step(core, before, after)
+    _check_log_transition(core, before, after)
     if after.role is RaftRole.LEADER and before.role is RaftRole.LEADER and before.term == after.term:
         _check_continuing_leader(core, before, after)
     return after
 
 
-def _check_log_step(core: RaftCore, before: CoreCapture, after: CoreCapture) -> None:
+def _check_log_transition(core: RaftCore, before: CoreCapture, after: CoreCapture) -> None:
     log = core.state.log
     if before.commit.index >= log.base.index:  # otherwise it was compacted since
         present = log.id_at(before.commit.index)
@@ -292,7 +292,7 @@ def _check_log_step(core: RaftCore, before: CoreCapture, after: CoreCapture) -> 
                 raise _invariant_error(core, f"a leader replaced its own entry {at} by one of term {to}")
 
 
-def _check_majority_has(core: RaftCore, leader: Leader, after: CoreCapture) -> None:
+def _check_commit_on_majority(core: RaftCore, leader: Leader, after: CoreCapture) -> None:
     """Check that a majority has a newly committed entry on disk. The leader's own copy counts only when it is
     durable."""
     durable = {peer: progress.match for peer, progress in leader.progress.items()} | {core.state.me: after.stable}
@@ -312,7 +312,7 @@ def _check_continuing_leader(core: RaftCore, before: CoreCapture, after: CoreCap
         raise _invariant_error(core, f"it committed {after.commit}, an entry of an older term, by counting")
     # If the members have changed since the last commit, another majority may have been the right one.
     if after.commit.index > before.commit.index >= state.log.membership_since:
-        _check_majority_has(core, leader, after)
+        _check_commit_on_majority(core, leader, after)
     for context, index in before.rounds:
         if index > state.applied and (context, index) not in after.rounds:
             raise _invariant_error(core, f"answered the reads at {index} of round {context}: applied {state.applied}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import StrEnum
 
 
-class Cause(StrEnum):
+class ElectionCause(StrEnum):
     """Why a peer has started an election, as far as it can tell.
 
     Such a line follows each line "candidate". Its `peer` is the leader of the term before, or None if the candidate
@@ -26,10 +26,10 @@ class Cause(StrEnum):
     """The candidate has neither heard a leader nor been one since its process started."""
 
 
-NO_MAJORITY_HEARD = "heard no majority"
+NO_MAJORITY_HEARD_LINE = "heard no majority"
 """A leader steps down because too few of its followers answer. The line "follow" comes next."""
 
-LEADERLESS = "has no leader"
+LEADERLESS_LINE = "has no leader"
 """The peer has known no leader for two seconds. It writes its journal now, and again as soon as it has a leader. So
 while it runs, it still has none unless a later line "follow" or "leader" says so, or its disk has run short of space
 since."""
@@ -52,23 +52,23 @@ REQUEST_LINE_PREFIX = "asked by "
 LAST_HEARTBEAT_SENT_LINE = "last heartbeat was sent at ms: {}"
 """The line's `peer`, the leader of its term, still ran at this time of the group."""
 
-LAST_HEARTBEAT_ANSWER = "disk {} answered the heartbeat sent at ms: {}"
+LAST_HEARTBEAT_ANSWER_LINE = "disk {} answered the heartbeat sent at ms: {}"
 """The line's `peer` still ran, on the disk with this incarnation, at this wall time of its leader."""
 
-PEER_UNREACHABLE = "could not reach a peer"
+PEER_UNREACHABLE_LINE = "could not reach a peer"
 """The connection to the line's `peer` broke, and a new one could not be made."""
 
-DROPPED_ENTRIES = "dropped entries {} to {}"
+DROPPED_ENTRIES_LINE = "dropped entries {} to {}"
 """The peer has truncated its log, because these entries conflict with its leader's, or because it led and found that it
 went back in time."""
 
-SNAPSHOT_LAST_INDEX = "snapshot reaches entry {}"
+SNAPSHOT_LAST_INDEX_LINE = "snapshot reaches entry {}"
 """The last index of the snapshot in the next line "snapshot installed"."""
 
-SNAPSHOT_REPLACED_ENTRIES = "snapshot replaces entries {} to {}"
+SNAPSHOT_REPLACED_ENTRIES_LINE = "snapshot replaces entries {} to {}"
 """The snapshot in the next line "snapshot installed" replaces these entries, which the peer did not know to be
 committed."""
 
-CAUGHT_UP = "caught up at entry {}"
+CAUGHT_UP_LINE = "caught up at entry {}"
 """A peer that has started has every entry that its leader, the line's `peer`, has called committed. If one run has two
 such lines, the later one counts."""

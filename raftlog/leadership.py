@@ -46,10 +46,10 @@ def become_leader(state: CoreState, now: float) -> None:
     state.note("leader", state.me)
     state.last_leader = (state.term, state.me)
     sync_progress_with_membership(state, leader, now)
-    append_empty(state, leader)
+    append_noop_entry(state, leader)
 
 
-def append_empty(state: CoreState, leader: Leader) -> LogId:
+def append_noop_entry(state: CoreState, leader: Leader) -> LogId:
     """Append an entry without a command to the leader's log, and return its position."""
     return _append(state, leader, [Proposal(dumps([state.me, state.boot]), 0, EntryKind.NOOP)])[0]
 
@@ -155,14 +155,14 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
             message = shared.get(progress.next)
             bytes_max = min(state.config.append_bytes_max, progress.window.size_bytes)
             # Another peer's message may be too long for this peer's link. A single entry is sent whatever its size.
-            if message is None or (len(message.entries) > 1 and _message_bytes(state, message) > bytes_max):
+            if message is None or (len(message.entries) > 1 and _append_size_bytes(state, message) > bytes_max):
                 entries = state.log.slice(progress.next, last, bytes_max)
                 prev = state.log.id_at(progress.next - 1)
                 message = AppendEntries(state.term, prev, entries, state.commit, leader.context)
                 shared[progress.next] = message
             state.send(peer, message)
             end = message.entries[-1].id.index
-            size = _message_bytes(state, message)
+            size = _append_size_bytes(state, message)
             progress.sent(SentAppend(end, size, now, leader.context, progress.inflight_bytes))
             # The append or its reply may be lost. If entries are still uncommitted by then, `send_hedge_heartbeat` asks
             # all peers.
@@ -172,7 +172,7 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
         _maybe_transfer(state, leader)
 
 
-def _message_bytes(state: CoreState, message: AppendEntries) -> int:
+def _append_size_bytes(state: CoreState, message: AppendEntries) -> int:
     return state.log.bytes_between(message.prev.index, message.entries[-1].id.index)
 
 
@@ -387,7 +387,7 @@ def maybe_commit(state: CoreState, leader: Leader) -> None:
 # --- heartbeats ------------------------------------------------------------------------------------------------------
 
 
-def on_heartbeat_time(state: CoreState, leader: Leader, now: float) -> None:
+def on_heartbeat_timer(state: CoreState, leader: Leader, now: float) -> None:
     """Send the regular heartbeats when the leader's timer is due: in an idle group, only every `idle_heartbeat_s`."""
     idle = _is_idle(state, leader, now)
     if idle and now < leader.idle_until:
@@ -440,7 +440,7 @@ def end_idle(state: CoreState, leader: Leader) -> None:
 
 def broadcast_heartbeat(state: CoreState, leader: Leader, now: float) -> None:
     """Send a heartbeat to all other peers."""
-    leader.context_for_all = next_heartbeat_round(leader, now)
+    leader.context_for_all = begin_heartbeat_round(leader, now)
     _send_heartbeats(state, leader, sorted(leader.progress.items()), leader.context)
 
 
@@ -468,7 +468,7 @@ def _is_needed_for_quorum(state: CoreState, peer: PeerId) -> bool:
     return len({peer, *members.voting, *state.committed_membership.voting}) <= 2
 
 
-def next_heartbeat_round(leader: Leader, now: float) -> int:
+def begin_heartbeat_round(leader: Leader, now: float) -> int:
     """Begin a new round of heartbeats, remember that it is sent `now`, and return its number. Replies repeat this
     number (the *context*), so the leader knows which round they confirm."""
     leader.context += 1
@@ -534,7 +534,7 @@ def lease_until(state: CoreState, leader: Leader) -> float:
 # --- reads -----------------------------------------------------------------------------------------------------------
 
 
-def read(state: CoreState, leader: Leader, token: Any) -> None:
+def queue_read(state: CoreState, leader: Leader, token: Any) -> None:
     """Queue a linearizable read for the next round of heartbeats.
 
     `token` is any object, and comes back with the decision in `state.reads_done`. The read is refused if too many wait,
@@ -561,7 +561,7 @@ def begin_read_round(state: CoreState, leader: Leader, now: float) -> None:
     if asked is None:
         broadcast_heartbeat(state, leader, now)
     else:
-        _send_heartbeats(state, leader, asked, next_heartbeat_round(leader, now))
+        _send_heartbeats(state, leader, asked, begin_heartbeat_round(leader, now))
     leader.rounds.append(ReadRound(leader.context, state.commit, now, tokens))
     confirm_reads(state, leader)
 
@@ -619,7 +619,7 @@ def _maybe_transfer(state: CoreState, leader: Leader) -> None:
         state.send(to, TransferNow(state.term))
 
 
-def best_successor(state: CoreState, leader: Leader, within_s: float) -> PeerId | None:
+def successor_for_slow_disk(state: CoreState, leader: Leader, within_s: float) -> PeerId | None:
     """Choose the voter to which a leader with a slow disk should hand over: the one with the longest durable log.
     Return None if no voter qualifies.
 
@@ -675,7 +675,7 @@ def hand_over_if_state_lost(state: CoreState, leader: Leader, now: float) -> Non
         begin_transfer(state, leader, min(others)[1], now)
 
 
-def short_of_space(state: CoreState, leader: Leader) -> bool:
+def must_refuse_for_space(state: CoreState, leader: Leader) -> bool:
     """Return whether the leader must refuse writes that need space: it is short of disk space itself, or every majority
     includes a peer that is. During a handover the result is False, because the next leader may have space."""
     return leader.transfer_to is None and (state.no_space or _quorum_lacks_space(state, leader))

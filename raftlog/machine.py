@@ -33,7 +33,7 @@ _UINT64_LIMIT = 1 << 64
 _MAX_TOKEN_ID_BYTES = 8
 
 
-class _NumbersAndCommand(NamedTuple):
+class _OperationFields(NamedTuple):
     client: int
     seq: int
     acked_below: int
@@ -41,7 +41,7 @@ class _NumbersAndCommand(NamedTuple):
     command: bytes
 
 
-class Operation(_NumbersAndCommand):
+class Operation(_OperationFields):
     """A command with the numbers that make it take effect only once. If the client sends it again, these numbers are
     the same. `client` 0 means that there is no session.
 

@@ -29,9 +29,9 @@ from shardkv.raftlog.storage import (
     write_compaction,
 )
 from shardkv.store.engine import CorruptRecord, Writer
-from shardkv.store.failpoints import durable_step
+from shardkv.store.failpoints import durable_step_failpoints
 
-COMPACT_LOG_STEP = durable_step("compact", "old entries are removed from the log")
+COMPACT_LOG_STEP = durable_step_failpoints("compact", "old entries are removed from the log")
 
 BACKGROUND_STEP_INTERVAL_S = 0.05
 """Two steps of the state machine's background work are this many seconds apart, because each step is a synced

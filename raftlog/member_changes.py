@@ -61,7 +61,7 @@ async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
     if peer == state.me:
         await node.hand_over()
         return NOT_LEADER_REFUSAL
-    at = node.change_members(lambda time_ms, now: member_rules.remove(state, leader, peer, time_ms, now))
+    at = node.change_members(lambda time_ms, now: member_rules.propose_removal(state, leader, peer, time_ms, now))
     return await _wait_for_commit(node, leader, at)
 
 

@@ -181,14 +181,14 @@ def _addition_refusal(members: Membership, new: Member) -> str:
     return "" if members.is_near(new.incarnation) else f"incarnation {new.incarnation} is not near to that of a member"
 
 
-def promote(state: CoreState, leader: Leader, now: float) -> None:
+def maybe_promote_learner(state: CoreState, leader: Leader, now: float) -> None:
     """Make a learner that has caught up a voter. The leader has a majority and hears the learner, so it has a majority
     afterwards too."""
     members = state.membership
     if not members.learners or members.level < features.MEMBER_CHANGES:
         return
     new, *others = members.learners
-    ready = _has_caught_up(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
+    ready = _advance_catch_up_goal(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
     if ready and leadership.may_change_membership(state, leader):
         promoted = replace(members, voters=tuple(sorted((*members.voters, new))), learners=tuple(others))
         # Or it would stay a learner forever.
@@ -198,7 +198,7 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
             state.mark("learner promoted")
 
 
-def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
+def _advance_catch_up_goal(state: CoreState, progress: Progress, now: float) -> bool:
     """Return whether a learner has all committed entries. If it has reached its catch-up goal, move the goal to the end
     of the log. Under load, a learner may never have all of them. Then it is enough that it has reached the end of the
     log as it was an election timeout ago (thesis, 4.2.1)."""
@@ -236,7 +236,9 @@ def quorum_loss_refusal(state: CoreState, leader: Leader, peer: PeerId, context:
     )
 
 
-def remove(state: CoreState, leader: Leader, peer: PeerId, time_ms: int, now: float) -> LogId | ReplacementRefused:
+def propose_removal(
+    state: CoreState, leader: Leader, peer: PeerId, time_ms: int, now: float
+) -> LogId | ReplacementRefused:
     """Propose a membership without `peer`, which must not be this leader. Return the entry's position, or a refusal.
     The caller has checked `removal_refusal` and `quorum_loss_refusal`."""
     assert peer != state.me, "a leader hands over before it is removed"

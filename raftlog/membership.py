@@ -63,7 +63,7 @@ from typing import Any
 
 import trio
 
-from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, dumps, loads_stored
+from shardkv.raftlog.codec import INT_LIMIT, CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
@@ -73,12 +73,12 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     append_entries,
     bootstrap_entry,
-    write_base,
-    write_hard,
+    write_hard_state,
+    write_log_base,
 )
 from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, Membership, PeerId, ReplacementRefused, VotingMode
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
-from shardkv.store.failpoints import durable_step
+from shardkv.store.failpoints import durable_step_failpoints
 
 
 class DiskWasLost(StoreError):
@@ -128,8 +128,8 @@ DISK_IDS_KEY = b"disks"
 def init_log_of_forming_peer(txn: WriteTxn, membership: Membership, me: PeerId, disk_id: int) -> None:
     """Fill log/ of a peer that `serve --new` creates. `disk_id` is random."""
     mode = VotingMode.VOTER if membership.peers == (me,) else VotingMode.FORMING
-    write_hard(txn, HardState(term=1, vote=None, commit=1, mode=mode))
-    write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
+    write_hard_state(txn, HardState(term=1, vote=None, commit=1, mode=mode))
+    write_log_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
     append_entries(txn, [bootstrap_entry(membership)])
     write_disk_ids(txn, {me: disk_id})
@@ -193,7 +193,7 @@ def refuse_if_called_by_unknown_member(state: CoreState, disk_ids: DiskIds, call
         raise DiskWasLost(f"its group has a peer {caller}, which this disk has never added")
 
 
-STORE_DISK_IDS_STEP = durable_step("form", "the disk ids of a new group are stored")
+STORE_DISK_IDS_STEP = durable_step_failpoints("form", "the disk ids of a new group are stored")
 
 FORMATION_RETRY_S = 0.2
 """The pause before a forming peer asks the other members for their disk ids again, if the last round changed
@@ -268,9 +268,9 @@ async def admit_replacement(node: Node, peer: PeerId, incarnation: int, limit_s:
     If it is cancelled or refused, the change may still be committed later. Then use another incarnation for the next
     try.
     """
-    if not 0 < incarnation < MAX_INT:
+    if not 0 < incarnation < INT_LIMIT:
         return ReplacementRefused(
-            f"an incarnation is an integer from 1 to {MAX_INT - 1}, not {incarnation}", later=False
+            f"an incarnation is an integer from 1 to {INT_LIMIT - 1}, not {incarnation}", later=False
         )
     at = node.replace_member(peer, incarnation)
     if isinstance(at, ReplacementRefused):

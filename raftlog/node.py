@@ -66,12 +66,12 @@ from shardkv.raftlog.storage import (
     JournalRecord,
     UnknownLevel,
     check_level,
-    read_batch,
+    read_entry_batch,
     write_group_and_wall_time,
     write_journal,
     write_save,
 )
-from shardkv.raftlog.submissions import Submitted, in_batches, submitted_size
+from shardkv.raftlog.submissions import SubmittedOperation, split_into_entry_batches, submitted_size
 from shardkv.raftlog.timed_event import TimedEvent
 from shardkv.raftlog.types import (
     HIGHEST_LEVEL,
@@ -86,7 +86,7 @@ from shardkv.raftlog.types import (
     VotingMode,
 )
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer, WriteTxn
-from shardkv.store.failpoints import UNNAMED_WRITE_STEP, durable_step
+from shardkv.store.failpoints import UNNAMED_WRITE_STEP, durable_step_failpoints
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,8 +131,8 @@ with the processor's caches cold, takes several times as long."""
 
 
 T = TypeVar("T")
-SAVE_STEP = durable_step("save", "term, vote and entries")
-FINAL_JOURNAL_WRITE_STEP = durable_step("last", "the last lines of a stopping peer's journal")
+SAVE_STEP = durable_step_failpoints("save", "term, vote and entries")
+FINAL_JOURNAL_WRITE_STEP = durable_step_failpoints("last", "the last lines of a stopping peer's journal")
 
 
 class StorageStalled(StoreError):
@@ -209,7 +209,7 @@ class Node:
         self.trouble = trouble
         self._observer: Observer | None = None
         self._inbox: deque[Envelope] = deque()
-        self._submitted: list[Submitted] = []
+        self._submitted: list[SubmittedOperation] = []
         self._submitted_bytes = 0
         self._backlog = ApplyBacklog(self)
         self._reads = NodeReads(self)
@@ -719,7 +719,11 @@ class Node:
         self._submitted = self._submitted[fitting:]
         self._submitted_bytes = sum(submitted_size(operation) for operation, _ in self._submitted)
         # A single operation needs no dividing, so the time to weigh it is saved.
-        batches = [submitted] if fitting == 1 else [*in_batches(submitted, self.limits, self.rsm.machine.weight)]
+        batches = (
+            [submitted]
+            if fitting == 1
+            else [*split_into_entry_batches(submitted, self.limits, self.rsm.machine.weight)]
+        )
         time_ms = self.time_ms()
         proposals = [Proposal(self._entry_data([op for op, _ in batch]), time_ms) for batch in batches]
         outcomes = self.core.propose_many(proposals, self.clock())
@@ -839,7 +843,7 @@ class Node:
         limits = self.limits
         try:
             with self.log.engine.read() as txn:
-                prev, entries = read_batch(txn, wanted.first, limits.behind_entries, limits.behind_read_bytes)
+                prev, entries = read_entry_batch(txn, wanted.first, limits.behind_entries, limits.behind_read_bytes)
         except (CorruptRecord, CorruptLog) as error:
             self.trouble(f"{error}: who needs it gets a snapshot")
             at = int.from_bytes(error.key, "big") if isinstance(error, CorruptRecord) else wanted.first

@@ -16,11 +16,11 @@ from contextlib import suppress
 from math import inf
 
 from shardkv.raftlog.journal_lines import (
-    CAUGHT_UP,
-    LAST_HEARTBEAT_ANSWER,
+    CAUGHT_UP_LINE,
+    LAST_HEARTBEAT_ANSWER_LINE,
     LAST_HEARTBEAT_SENT_LINE,
-    LEADERLESS,
-    PEER_UNREACHABLE,
+    LEADERLESS_LINE,
+    PEER_UNREACHABLE_LINE,
 )
 from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, SnapshotChunk
 from shardkv.raftlog.state import CoreState, JournalEvent, Leader
@@ -102,7 +102,7 @@ class NodeJournal:
         self.write_due = inf
         if self._has_leader:
             return self.take() if self._disk_says_leaderless else []
-        self.add([JournalEvent(LEADERLESS, self._state.term, None)])
+        self.add([JournalEvent(LEADERLESS_LINE, self._state.term, None)])
         self._disk_says_leaderless = True
         return self.take()
 
@@ -121,8 +121,8 @@ class NodeJournal:
         progress = state.role.progress.get(peer) if isinstance(state.role, Leader) else None
         if progress is not None and progress.lease_from > -inf:
             sent_ms = max(int(self._wall_ms() - 1000 * (now - progress.lease_from)), 0)
-            self.add([JournalEvent(LAST_HEARTBEAT_ANSWER.format(progress.incarnation, sent_ms), state.term, peer)])
-        self.add([JournalEvent(PEER_UNREACHABLE, state.term, peer)])
+            self.add([JournalEvent(LAST_HEARTBEAT_ANSWER_LINE.format(progress.incarnation, sent_ms), state.term, peer)])
+        self.add([JournalEvent(PEER_UNREACHABLE_LINE, state.term, peer)])
 
     def _count_failed_dial(self, peer: PeerId, now: float) -> bool:
         """Count a failed dial, and return whether it deserves a line."""
@@ -142,7 +142,7 @@ class NodeJournal:
     # --- the end of a recovery ---------------------------------------------------------------------------------------
 
     def check_caught_up(self) -> None:
-        """Add the line `CAUGHT_UP` if it is due. Call this before each save, so that it is written with the last
+        """Add the line `CAUGHT_UP_LINE` if it is due. Call this before each save, so that it is written with the last
         entries."""
         state, last = self._state, self._state.log.last
         if isinstance(state.role, Leader):
@@ -153,12 +153,12 @@ class NodeJournal:
             # A log that ends in the leader's term is a prefix of the leader's, with all that earlier leaders committed.
             has_everything = last.term == state.term and last.index >= self._goal
             if has_everything:
-                self.add([JournalEvent(CAUGHT_UP.format(last.index), state.term, state.leader)])
+                self.add([JournalEvent(CAUGHT_UP_LINE.format(last.index), state.term, state.leader)])
                 self._caught_up = last.index, self._lines[-1]
 
     def _set_catch_up_goal(self, commit: int) -> None:
-        """Set the index that this peer must reach to `commit`, and withdraw a `CAUGHT_UP` line that turns out to be
-        premature. A heartbeat does not tell a peer that it is behind; entries do."""
+        """Set the index that this peer must reach to `commit`, and withdraw a `CAUGHT_UP_LINE` line that turns out to
+        be premature. A heartbeat does not tell a peer that it is behind; entries do."""
         self._goal = commit
         if self._caught_up is not None and self._caught_up[0] < commit:
             with suppress(ValueError):  # if the line is on disk already, the next one supersedes it

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.raftlog.backlog import ApplyBacklog
-from shardkv.raftlog.journal_lines import SNAPSHOT_LAST_INDEX, SNAPSHOT_REPLACED_ENTRIES
+from shardkv.raftlog.journal_lines import SNAPSHOT_LAST_INDEX_LINE, SNAPSHOT_REPLACED_ENTRIES_LINE
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
-from shardkv.raftlog.snapshot import SendingNode, SnapshotName, SnapshotReceiver, SnapshotSender
+from shardkv.raftlog.snapshot import SendingNode, SnapshotId, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.storage import JournalRecord
 from shardkv.raftlog.types import LogId, Membership, PeerId
 from shardkv.store.engine import Writer
@@ -90,7 +90,7 @@ class NodeSnapshots:
     def reply(
         self,
         to: PeerId,
-        snapshot: SnapshotName,
+        snapshot: SnapshotId,
         wanted: int,
         *,
         installed: bool = False,
@@ -148,9 +148,9 @@ class NodeSnapshots:
         """
         state = self._node.core.state
         if (at := state.installing) is not None:
-            self._node.note(SNAPSHOT_LAST_INDEX.format(at.index))
+            self._node.note(SNAPSHOT_LAST_INDEX_LINE.format(at.index))
             if state.log.last.index > state.commit and state.log.term_at(at.index) != at.term:
-                self._node.note(SNAPSHOT_REPLACED_ENTRIES.format(state.commit + 1, state.log.last.index))
+                self._node.note(SNAPSHOT_REPLACED_ENTRIES_LINE.format(state.commit + 1, state.log.last.index))
         return self._node.journal_with(name)
 
     def trouble(self, text: str) -> None:

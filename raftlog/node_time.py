@@ -12,7 +12,12 @@ from typing import Any, Protocol
 
 from shardkv.raftlog.authors import operation_authored_by_leader
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import STORE_TIME_IN_OWN_COMMIT, STORE_TIME_WHILE_ALARM_SET, GroupClock, StoreThreshold
+from shardkv.raftlog.group_clock import (
+    STORE_TIME_IN_OWN_COMMIT,
+    STORE_TIME_WHILE_ALARM_SET,
+    GroupClock,
+    StoreTimeThreshold,
+)
 from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import Alarm, Applied, Operation, OperationOutcome
 from shardkv.raftlog.rsm import Rsm
@@ -82,7 +87,7 @@ class NodeTime:
             self.group_clock.begin(latest, tuple(state.voters.values()))
         return self.group_clock.time_ms()
 
-    def store(self, threshold: StoreThreshold) -> None:
+    def store(self, threshold: StoreTimeThreshold) -> None:
         """Store the group's time for a restart, in a transaction of its own. Do not wait for the write.
 
         `threshold` says how old the stored time may be, and how far it may have drifted against the wall clock. Within

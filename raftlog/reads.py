@@ -58,7 +58,7 @@ class _PendingRead:
     """Whether its heartbeat round is still under way."""
 
 
-def _is_large(result: Any) -> bool:
+def _is_large_result(result: Any) -> bool:
     """Return whether this is a reply [code, value, ...] with a long value."""
     return (
         type(result) is list
@@ -201,7 +201,7 @@ class NodeReads:
             # they are limited in number and size. The other reads are made after their round.
             if read.unconfirmed and self._made < MAX_EARLY_READ_RESULTS:
                 value = read.read(view)
-                if _is_large(value):
+                if _is_large_result(value):
                     asked.clear()  # the next ones are probably large, too
                     break
                 read.value = value

@@ -56,23 +56,23 @@ from shardkv.raftlog.storage import (
     decode_journal_record,
     index_key,
     read_applied,
-    read_base,
     read_entries,
     read_group_and_wall_time,
-    read_hard,
+    read_hard_state,
     read_hard_state_copies,
     read_journal,
     read_last_applied_time,
     read_live_slot,
+    read_log_base,
     read_snapshot_install_intent,
     read_start_count,
-    write_base,
-    write_hard,
+    write_hard_state,
     write_journal,
+    write_log_base,
     write_log_reset_to_snapshot,
 )
 from shardkv.raftlog.types import (
-    REPAIR_LINE_PREFIX,
+    REPAIR_JOURNAL_PREFIX,
     ZERO_LOG_ID,
     Entry,
     EntryKind,
@@ -83,12 +83,12 @@ from shardkv.raftlog.types import (
     VotingMode,
 )
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError, WriteTxn
-from shardkv.store.failpoints import durable_step
+from shardkv.store.failpoints import durable_step_failpoints
 from shardkv.store.stamp import BASE_FORMAT_VERSION, raise_format_version, stamped_peer_and_incarnation
 
-RECORD_START_STEP = durable_step("start", "a starting peer records its start")
-FINISH_INSTALL_STEP = durable_step("start.redo", "an interrupted installation is finished")
-REPAIR_LOG_STEP = durable_step("start.repair", "a damaged log is repaired")
+RECORD_START_STEP = durable_step_failpoints("start", "a starting peer records its start")
+FINISH_INSTALL_STEP = durable_step_failpoints("start.redo", "an interrupted installation is finished")
+REPAIR_LOG_STEP = durable_step_failpoints("start.repair", "a damaged log is repaired")
 
 
 ConfigNumsAfterReplayReader = Callable[[Engine, Sequence[Entry]], tuple[int, int | None]]
@@ -130,7 +130,7 @@ def recover(
     try:
         initial = _read_intact_log(log, applied[0])
     except (CorruptLog, CorruptRecord) as problem:
-        repairs = _repair(log, applied, alone, save_cut) or [str(problem)]
+        repairs = _repair_log(log, applied, alone, save_cut) or [str(problem)]
         try:
             initial = _read_intact_log(log, applied[0])
         except CorruptRecord as error:  # the caller would take that for damage of state/
@@ -197,8 +197,8 @@ def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
     Raises `StateLost` if state/ is older than the beginning of the log, and `CorruptLog` or `CorruptRecord` for
     anything else that no crash can leave.
     """
-    hard = read_hard(txn)
-    base, membership = read_base(txn)
+    hard = read_hard_state(txn)
+    base, membership = read_log_base(txn)
     entries = tuple(read_entries(txn))
     last = _last_id_if_contiguous_or_raise(base, entries)
 
@@ -253,7 +253,7 @@ def _record_start(log: Engine, initial: InitialState, facts: StartFacts, time_ms
 
     with log.read() as txn:
         lines = [] if initial.clean else _crash_time_journal_line(txn, initial, time_ms)
-    events = ["start", facts.name(), *(f"{REPAIR_LINE_PREFIX}{note:.200}" for note in initial.repaired)]
+    events = ["start", facts.name(), *(f"{REPAIR_JOURNAL_PREFIX}{note:.200}" for note in initial.repaired)]
     lines += [JournalRecord(time_ms, boot, event, hard.term, None) for event in events]
 
     with log.write() as wtxn:
@@ -261,7 +261,7 @@ def _record_start(log: Engine, initial: InitialState, facts: StartFacts, time_ms
         raise_format_version(wtxn, BASE_FORMAT_VERSION)
         wtxn.put("meta", b"boot", dumps(boot))
         carry_clock_over_restart(wtxn, boot)
-        write_hard(wtxn, hard)
+        write_hard_state(wtxn, hard)
         write_journal(wtxn, lines)
         RECORD_START_STEP.commit.reach()
     RECORD_START_STEP.done.reach()
@@ -323,7 +323,7 @@ def _crash_time_journal_line(log: ReadTxn, initial: InitialState, now_ms: int) -
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class DamagedRecord:
     """A damaged record. `key` is the key as it is stored."""
 
     table: str
@@ -341,12 +341,12 @@ class _SurvivingEntries:
 
     good: dict[int, Entry]
     """The readable entries, by ascending index."""
-    bad: list[Finding]
+    bad: list[DamagedRecord]
     last_index: int
     """The index of the last record, readable or not."""
 
 
-def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSaver | None) -> list[str]:
+def _repair_log(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSaver | None) -> list[str]:
     """Repair log/ in one transaction, and return what was wrong, one line each.
 
     Raises `CorruptLog` if no repair is safe. That aborts the transaction, as a crash does.
@@ -354,7 +354,7 @@ def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSave
     with log.write() as txn:
         REPAIR_LOG_STEP.begin.reach()
         notes = [str(finding) for finding in _repair_meta(txn)]
-        hard = read_hard(txn)
+        hard = read_hard_state(txn)
         # Only in a file can damage change a key, and so break the order that searches rely on.
         if isinstance(log, _SalvageableEngine) and _has_misplaced_key(log):
             notes += _rewrite_entries_in_key_order(log, txn)
@@ -383,11 +383,11 @@ def _repair(log: Engine, applied: LogBase, alone: bool, save_cut: CutEntriesSave
     return notes
 
 
-def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
+def _repair_meta(txn: WriteTxn) -> Iterator[DamagedRecord]:
     """Yield what is wrong with the hard state and with the number of starts, and repair that number."""
     _, bad_copies = read_hard_state_copies(txn)
     for error in bad_copies:  # `_write_repaired` writes both again
-        yield Finding(error.table, error.key, error.why)
+        yield DamagedRecord(error.table, error.key, error.why)
     try:
         read_start_count(txn)
     except StoreError as error:
@@ -397,7 +397,7 @@ def _repair_meta(txn: WriteTxn) -> Iterator[Finding]:
             boots = [record.boot for record in read_journal(txn)]
         # With 0 this would count as the first start, after which a peer votes without waiting for a lease to end.
         txn.put("meta", b"boot", dumps(max(boots, default=1)))
-        yield Finding("meta", b"boot", error.why if isinstance(error, CorruptRecord) else str(error))
+        yield DamagedRecord("meta", b"boot", error.why if isinstance(error, CorruptRecord) else str(error))
 
 
 @runtime_checkable
@@ -440,7 +440,7 @@ def _rewrite_entries_in_key_order(log: _SalvageableEngine, txn: WriteTxn) -> lis
 
 def _readable_base(txn: ReadTxn) -> LogBase | None:
     try:
-        return read_base(txn)
+        return read_log_base(txn)
     except StoreError:
         return None
 
@@ -465,16 +465,16 @@ def _read_until_damage(txn: ReadTxn, start: bytes, entries: _SurvivingEntries) -
             try:
                 entry = unpack_entry(loads_stored(payload))
             except CodecError as error:
-                entries.bad.append(Finding("entries", key, str(error)))
+                entries.bad.append(DamagedRecord("entries", key, str(error)))
                 continue
             check_level(entry)  # what a newer program has written is no damage, and must not be cut
             if entry.index == index:
                 entries.good[index] = entry
             else:
-                entries.bad.append(Finding("entries", key, f"holds entry {entry.index}"))
+                entries.bad.append(DamagedRecord("entries", key, f"holds entry {entry.index}"))
     except CorruptRecord as error:
         entries.last_index = int.from_bytes(error.key, "big")
-        entries.bad.append(Finding("entries", error.key, error.why))
+        entries.bad.append(DamagedRecord("entries", error.key, error.why))
         return error.key + b"\0"
     return None
 
@@ -482,12 +482,12 @@ def _read_until_damage(txn: ReadTxn, start: bytes, entries: _SurvivingEntries) -
 def _write_repaired(txn: WriteTxn, base: LogBase, last: LogId, hard: HardState) -> None:
     """Keep only the entries after `base` and up to `last`, and make the other records fit them."""
     txn.delete("meta", b"intent")  # the choice of the base has finished or dropped that installation
-    write_base(txn, *base)
+    write_log_base(txn, *base)
     txn.delete_range("entries", b"", index_key(base[0].index + 1))
     txn.delete_range("entries", index_key(last.index + 1), None)
     # A commit index may be too low, since the leader raises it again. Everything up to a base is committed.
     commit = max(base[0].index, min(hard.commit, last.index))
-    write_hard(txn, replace(hard, commit=commit, log_end=last))
+    write_hard_state(txn, replace(hard, commit=commit, log_end=last))
 
 
 # --- where the repaired log begins ---------------------------------------------------------------------------------

@@ -98,7 +98,7 @@ def _is_needed_for_quorum(state: CoreState) -> bool:
     return members.quorum == len(members.voters)
 
 
-def on_missing_acknowledged(state: CoreState, acknowledged: LogId) -> None:
+def on_acknowledged_entry_missing(state: CoreState, acknowledged: LogId) -> None:
     """Handle the absence from the log of `acknowledged`, a position that this peer has acknowledged. Enter the rollback
     state if that proves that the disk is an old copy."""
     if state.mode is VotingMode.VOTER:
@@ -139,7 +139,7 @@ def on_append_refused(state: CoreState, leader: Leader, sender: PeerId, message:
         state.note("fills again", sender)
         progress.forget(state.log.last.index)
         progress.counts = False
-        progress.release_at = leadership.append_empty(state, leader).index
+        progress.release_at = leadership.append_noop_entry(state, leader).index
 
 
 def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message: HeartbeatReply) -> None:
@@ -158,8 +158,8 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
 def _rollback_probe(state: CoreState, leader: Leader, progress: Progress) -> AppendEntries:
     """Return the check for this peer. It has a context of its own, so that no other refusal is taken for its answer."""
     if progress.check is None or progress.check.prev != progress.acknowledged:
-        context = leadership.next_heartbeat_round(leader, state.now)
-        leadership.next_heartbeat_round(leader, state.now)  # for the appends that follow
+        context = leadership.begin_heartbeat_round(leader, state.now)
+        leadership.begin_heartbeat_round(leader, state.now)  # for the appends that follow
         progress.check = AppendEntries(state.term, progress.acknowledged, (), 0, context)
     return progress.check
 

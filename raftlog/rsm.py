@@ -48,10 +48,10 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Membership
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
-from shardkv.store.failpoints import durable_step
+from shardkv.store.failpoints import durable_step_failpoints
 from shardkv.store.overlay import Layers, Overlay
 
-FLUSH_STATE_STEP = durable_step("flush", "applied entries are written to state/")
+FLUSH_STATE_STEP = durable_step_failpoints("flush", "applied entries are written to state/")
 
 STATE_HASH_INTERVAL_ENTRIES = 256
 """Peers compare the hashes of their states at each log index that is a multiple of this number."""

@@ -199,7 +199,7 @@ def decode_session(payload: bytes) -> Session:
     return Session(last_tick, horizon, acked_below, replies)
 
 
-def _hash(name: bytes, payload: bytes) -> int:
+def _session_hash(name: bytes, payload: bytes) -> int:
     return int.from_bytes(blake2b(name + payload, digest_size=16).digest(), "big")
 
 
@@ -221,7 +221,7 @@ def recount_sessions(txn: ReadTxn, scope: bytes) -> tuple[int, int]:
         if len(name) == _CLIENT_ID_BYTES:
             _decode_stored_session(key, payload)
             number += 1
-        total = (total + _hash(name, payload)) & _HASH_SUM_MASK
+        total = (total + _session_hash(name, payload)) & _HASH_SUM_MASK
     return number, total
 
 
@@ -357,18 +357,18 @@ class Sessions:
         self._read_bytes += len(payload)
         row = self._known.get(key)
         if row is None or row.payload != payload:
-            row = _CachedSession(_decode_stored_session(key, payload), payload, _hash(key[-8:], payload))
+            row = _CachedSession(_decode_stored_session(key, payload), payload, _session_hash(key[-8:], payload))
         return row
 
     def _begin(self, scope: bytes, key: bytes, counted: Counters) -> _CachedSession:
         """Begin a new session. If there are too many, the least recently used one is removed."""
         # Sessions that are evicted now belong to other clients, so the horizon before this is right for this one.
         row = _CachedSession(Session(0, counted.horizon, 0, []))
-        # `_evict` reads the tables, so they must have each session's last tick.
+        # `_evict_lru_session` reads the tables, so they must have each session's last tick.
         if counted.sessions >= self._sessions_max:
             self._write_sessions()
         while counted.sessions >= self._sessions_max:
-            self._count_long_reply_bytes(scope, -_evict(self._txn, scope, counted))
+            self._count_long_reply_bytes(scope, -_evict_lru_session(self._txn, scope, counted))
         counted.sessions += 1
         self._txn.put(SESSION_ORDER_TABLE, scope + u64(counted.tick + 1) + key[-8:], b"")
         return row
@@ -386,7 +386,7 @@ class Sessions:
             counted = self._counters[key[:-8]]
             counted.hash -= row.hash
             row.payload = encode_session(row.session)
-            row.hash = _hash(key[-8:], row.payload)
+            row.hash = _session_hash(key[-8:], row.payload)
             counted.hash += row.hash
             self._txn.put(SESSIONS_TABLE, key, row.payload)
             self._written_bytes += len(row.payload)
@@ -443,7 +443,7 @@ def preview_operation_outcome(txn: ReadTxn, scope: bytes, op: Operation) -> Stor
 def _put_reply(txn: WriteTxn, key: bytes, seq: int, reply: bytes, counted: Counters) -> None:
     """Store a reply in a row of its own. `key` is its session's."""
     txn.put(SESSIONS_TABLE, key + u64(seq), reply)
-    counted.hash += _hash(key[-8:] + u64(seq), reply)
+    counted.hash += _session_hash(key[-8:] + u64(seq), reply)
 
 
 def _read_reply(txn: ReadTxn, key: bytes, seq: int) -> bytes:
@@ -456,7 +456,7 @@ def _read_reply(txn: ReadTxn, key: bytes, seq: int) -> bytes:
 def _drop_reply(txn: WriteTxn, key: bytes, seq: int, counted: Counters) -> int:
     """Delete the row of a long reply. Returns its length."""
     reply = _read_reply(txn, key, seq)
-    counted.hash -= _hash(key[-8:] + u64(seq), reply)
+    counted.hash -= _session_hash(key[-8:] + u64(seq), reply)
     txn.delete(SESSIONS_TABLE, key + u64(seq))
     return len(reply)
 
@@ -471,7 +471,7 @@ def _scan_long_reply_sizes(txn: ReadTxn, scope: bytes) -> Iterator[tuple[int, by
             yield session.last_tick, key, seq, size
 
 
-def _evict(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
+def _evict_lru_session(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
     """Remove the least recently used session. Returns the bytes of its long replies.
 
     `session_order` has no row below the horizon, so the search begins there. From the start of the scope, it would
@@ -493,7 +493,7 @@ def _evict(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
             freed = sum(_drop_reply(txn, scope + client, seq, counted) for seq, _ in session.long_replies())
             counted.sessions -= 1
             counted.horizon = max(counted.horizon, last_tick)
-            counted.hash -= _hash(client, payload)
+            counted.hash -= _session_hash(client, payload)
             return freed
         txn.put(SESSION_ORDER_TABLE, scope + u64(last_tick) + client, b"")
 
@@ -528,7 +528,7 @@ def import_sessions(txn: WriteTxn, scope: bytes, rows: Iterable[tuple[bytes, byt
     counted = counters(txn, scope)
     for name, payload in rows:
         txn.put(SESSIONS_TABLE, scope + name, payload)
-        counted.hash += _hash(name, payload)
+        counted.hash += _session_hash(name, payload)
         if len(name) == _CLIENT_ID_BYTES:
             txn.put(SESSION_ORDER_TABLE, scope + u64(decode_session(payload).last_tick) + name, b"")
             counted.sessions += 1

@@ -64,10 +64,10 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, Membership, PeerId
 from shardkv.raftlog.window import TARGET_IN_FLIGHT_S, Window
 from shardkv.store.engine import NumberedReadTxn, Writer, WriteTxn
-from shardkv.store.failpoints import DurableStepFailpoints, durable_step, failpoint
+from shardkv.store.failpoints import DurableStepFailpoints, durable_step_failpoints, failpoint
 from shardkv.store.records import u64
 
-SnapshotName = tuple[int, LogId]
+SnapshotId = tuple[int, LogId]
 
 
 # --- chunks ----------------------------------------------------------------------------------------------------------
@@ -86,7 +86,7 @@ class SnapshotReader:
         self.at, self.membership, self.state_hash = read_applied(txn)
         self.time_ms = read_last_applied_time(txn)
         content = blake2b(u64(incarnation) + u64(txn.txnid), digest_size=8)
-        self.name: SnapshotName = (int.from_bytes(content.digest(), "big") >> 1, self.at)
+        self.name: SnapshotId = (int.from_bytes(content.digest(), "big") >> 1, self.at)
         slot = read_live_slot(txn)
         self._view = SlotReadTxn(txn, {t: f"{t}@{slot}" for t in tables})
 
@@ -142,7 +142,7 @@ def unpack_chunk(data: bytes, tables: Sequence[str]) -> tuple[bytes, int, list[t
 # --- the receiver ----------------------------------------------------------------------------------------------------
 
 
-CLEAR_SLOT_STEP = durable_step("snapshot.clear", "a replaced state or an unfinished snapshot is deleted")
+CLEAR_SLOT_STEP = durable_step_failpoints("snapshot.clear", "a replaced state or an unfinished snapshot is deleted")
 
 MAX_ROWS_CLEARED_PER_COMMIT = 4096
 """The most rows that one transaction deletes from each table."""
@@ -167,7 +167,7 @@ def clear_slot(writer: Writer, tables: Sequence[str], slot: int, on_done: Callab
     writer.submit(job, done, CLEAR_SLOT_STEP)
 
 
-class SnapshotHost(Protocol):
+class ReceivingNode(Protocol):
     """What a `SnapshotReceiver` needs of its node."""
 
     def has(self, at: LogId) -> bool:
@@ -178,7 +178,7 @@ class SnapshotHost(Protocol):
     def reply(
         self,
         to: PeerId,
-        snapshot: SnapshotName,
+        snapshot: SnapshotId,
         wanted: int,
         *,
         installed: bool = False,
@@ -222,15 +222,15 @@ class SnapshotHost(Protocol):
         ...
 
 
-DROP_STATE_STEP = durable_step("snapshot.drop", "the state is deleted to make room for a snapshot")
+DROP_STATE_STEP = durable_step_failpoints("snapshot.drop", "the state is deleted to make room for a snapshot")
 
-STORE_CHUNKS_STEP = durable_step("snapshot.stage", "chunks of a snapshot are stored")
+STORE_CHUNKS_STEP = durable_step_failpoints("snapshot.stage", "chunks of a snapshot are stored")
 
-INSTALL_INTENT_STEP = durable_step("snapshot.intent", "the installation of a snapshot begins")
+INSTALL_INTENT_STEP = durable_step_failpoints("snapshot.intent", "the installation of a snapshot begins")
 
-SWITCH_SLOT_STEP = durable_step("snapshot.flip", "a snapshot replaces the state")
+SWITCH_SLOT_STEP = durable_step_failpoints("snapshot.flip", "a snapshot replaces the state")
 
-RESET_LOG_STEP = durable_step("snapshot.reset", "the log begins after the snapshot")
+RESET_LOG_STEP = durable_step_failpoints("snapshot.reset", "the log begins after the snapshot")
 
 MIN_FREE_AFTER_SNAPSHOT_BYTES = 4 << 20
 """At least this much space must stay free after a snapshot, unless `snapshot_reserve_bytes` is smaller."""
@@ -239,7 +239,7 @@ MAX_CHUNK_COMMIT_BYTES = 4 << 20
 TARGET_CHUNK_COMMIT_S = 0.25
 """The target duration of the receiver's commit of buffered chunks. If a commit takes `snapshot_retry_s`, the sender
 repeats its chunk."""
-DISK_FULL_RETRY_S = 60.0
+EXTRA_SPACE_AFTER_DISK_FULL_S = 60.0
 """For this long after a snapshot has run out of space, the peer demands extra space for the next one."""
 
 
@@ -247,14 +247,14 @@ class SnapshotReceiver:
     """The part of a peer that receives snapshots and installs them."""
 
     def __init__(
-        self, host: SnapshotHost, machine: StateMachine, log: Writer, state: Writer, reserve_bytes: Callable[[], int]
+        self, host: ReceivingNode, machine: StateMachine, log: Writer, state: Writer, reserve_bytes: Callable[[], int]
     ) -> None:
         self.host = host
         self.observer: Observer | None = None
         self.machine = machine
         self.log = log
         self.state = state
-        self.name: SnapshotName | None = None
+        self.name: SnapshotId | None = None
         """The snapshot that is being received."""
         self.wanted = 0
         self.after = b""
@@ -427,7 +427,7 @@ class SnapshotReceiver:
         rows, size, began = self._rows, self._rows_bytes, trio.current_time()
         if self.state.engine.info().writable_bytes < self._spare_bytes(state_bytes) // 2 + size:
             self._margin_bytes += state_bytes // 4 + 1
-            self._margin_until = began + DISK_FULL_RETRY_S
+            self._margin_until = began + EXTRA_SPACE_AFTER_DISK_FULL_S
             self._give_up()
             return
         self.busy, self._rows, self._rows_bytes = True, [], 0
@@ -507,7 +507,7 @@ READ_AHEAD_PAUSE_S = 0.001
 """The pause between two chunks that the sender reads ahead, which leaves time for the node's other work."""
 
 
-class _ReadAhead:
+class _ReadAheadCache:
     """A cache of the chunk that is being sent and the chunks that follow it, keyed by their `after`. See
     `SnapshotReader.chunk`."""
 
@@ -559,7 +559,7 @@ class SnapshotSender:
         self.pin: int | None = None
         """The log after this index must be kept, because the receiver will need it."""
         self._node = node
-        self._name: SnapshotName = (0, ZERO_LOG_ID)
+        self._name: SnapshotId = (0, ZERO_LOG_ID)
         self._reply: SnapshotReply | None = None
         """The last reply of this transfer."""
         self._moved = trio.Event()
@@ -604,7 +604,7 @@ class SnapshotSender:
         sent = 0
         silent_s = 0.0
         may_drop = False
-        chunks = _ReadAhead(reader)
+        chunks = _ReadAheadCache(reader)
         while isinstance(state.role, Leader):
             reply = self._reply
             # The receiver names the chunk that it wants. Before its first reply, begin with the first one.
@@ -649,7 +649,7 @@ class SnapshotSender:
                 )
                 return
 
-    async def _wait_for_reply(self, peer: PeerId, chunks: _ReadAhead) -> bool:
+    async def _wait_for_reply(self, peer: PeerId, chunks: _ReadAheadCache) -> bool:
         """Wait until the next chunk should be sent, or the same one again. Return whether the peer has replied. While
         bytes are still flowing to the peer, the chunk is in transit, so a reply that asks for it again answers an
         earlier copy."""
@@ -665,7 +665,7 @@ class SnapshotSender:
             if self._reply != before or not progress or node.clock() - progress.moved > node.limits.snapshot_retry_s:
                 return has_replied
 
-    async def _read_until_reply(self, chunks: _ReadAhead) -> None:
+    async def _read_until_reply(self, chunks: _ReadAheadCache) -> None:
         pause_s = READ_AHEAD_IF_NO_REPLY_S
         while chunks.has_room(MAX_CHUNK_COMMIT_BYTES):
             with trio.move_on_after(pause_s):

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.group_clock import VoterClockOffsets
-from shardkv.raftlog.journal_lines import DROPPED_ENTRIES, PAUSED_LINE_PREFIX
+from shardkv.raftlog.journal_lines import DROPPED_ENTRIES_LINE, PAUSED_LINE_PREFIX
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.messages import AppendEntries, Envelope, Message
 from shardkv.raftlog.types import (
@@ -765,7 +765,7 @@ class CoreState:
     def truncate(self, first: int) -> None:
         """Remove entries that conflict with the leader's. They are never committed ones."""
         assert first > self.commit, f"truncation at {first}, at or below commit {self.commit}"
-        self.note(DROPPED_ENTRIES.format(first, self.log.last.index))
+        self.note(DROPPED_ENTRIES_LINE.format(first, self.log.last.index))
         self.log.truncate(first)
         self.durability.truncated(first)
         self.truncated = first if self.truncated is None else min(self.truncated, first)

@@ -33,7 +33,7 @@ from typing import Any, TypeVar
 
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import (
-    MAX_INT,
+    INT_LIMIT,
     CodecError,
     checked_array,
     dumps,
@@ -172,16 +172,16 @@ def bootstrap_entry(membership: Membership) -> Entry:
 
 def init_log_of_new_voter(txn: WriteTxn, membership: Membership) -> None:
     """Fill the empty log/ of a new peer that may vote at once: term 1, and a first entry with `membership`."""
-    write_hard(txn, HardState(term=1, vote=None, commit=1))
-    write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
+    write_hard_state(txn, HardState(term=1, vote=None, commit=1))
+    write_log_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
     append_entries(txn, [bootstrap_entry(membership)])
 
 
 def init_log_of_recovering_peer(txn: WriteTxn, recover_to: LogId) -> None:
     """Fill the empty log/ of a peer whose disk was lost. It does not vote until it has the log up to `recover_to`."""
-    write_hard(txn, HardState(mode=VotingMode.RECOVERING, recover_to=recover_to))
-    write_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
+    write_hard_state(txn, HardState(mode=VotingMode.RECOVERING, recover_to=recover_to))
+    write_log_base(txn, ZERO_LOG_ID, EMPTY_MEMBERSHIP)
     txn.put("meta", b"boot", dumps(0))
 
 
@@ -194,7 +194,7 @@ def init_empty_state(txn: WriteTxn) -> None:
 # --- reading and writing single records --------------------------------------------------------------------------
 
 
-def _read(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
+def _read_meta(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
     """Read the record `key` of the table "meta", and decode it with `unpack`. Raises `CorruptLog` if it is missing, and
     `CorruptRecord` if it is damaged."""
     payload = txn.get("meta", key)
@@ -207,12 +207,12 @@ def _read(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
 
 
 def _unpack_number(value: Any) -> int:
-    if type(value) is not int or not 0 <= value < MAX_INT:
+    if type(value) is not int or not 0 <= value < INT_LIMIT:
         raise CodecError(f"not a number: {value!r:.40}")
     return value
 
 
-def _unpack_position(value: Any) -> tuple[LogId, Membership]:
+def _unpack_position_and_membership(value: Any) -> tuple[LogId, Membership]:
     at, membership = checked_array(value, 2)
     return unpack_log_id(at), unpack_membership(membership)
 
@@ -224,7 +224,7 @@ def _unpack_applied(value: Any) -> tuple[LogId, Membership, bytes]:
     return unpack_log_id(at), unpack_membership(membership), state_hash
 
 
-def write_hard(txn: WriteTxn, hard: HardState) -> None:
+def write_hard_state(txn: WriteTxn, hard: HardState) -> None:
     """Write the hard state to log/, twice, so that one damaged page cannot destroy it."""
     payload = dumps(pack_hard_state(hard))
     txn.put("meta", b"hard", payload)
@@ -257,7 +257,7 @@ def awaits_release_after_rollback(hard: HardState) -> bool:
     return hard.mode is VotingMode.RECOVERING and hard.recover_to == ZERO_LOG_ID
 
 
-def read_hard(txn: ReadTxn) -> HardState:
+def read_hard_state(txn: ReadTxn) -> HardState:
     """Read the hard state from log/. If its copies differ, the newer counts. Raises `HardStateLost` if none is
     readable."""
     copies, errors = read_hard_state_copies(txn)
@@ -285,20 +285,20 @@ def read_hard(txn: ReadTxn) -> HardState:
     )
 
 
-def write_base(txn: WriteTxn, base: LogId, membership: Membership) -> None:
+def write_log_base(txn: WriteTxn, base: LogId, membership: Membership) -> None:
     """Write the log's base, and the membership there."""
     raise_format_version_to_level(txn, membership.level)
     txn.put("meta", b"base", dumps([pack_log_id(base), pack_membership(membership)]))
 
 
-def read_base(txn: ReadTxn) -> tuple[LogId, Membership]:
+def read_log_base(txn: ReadTxn) -> tuple[LogId, Membership]:
     """Read the log's base, and the membership there."""
-    return _read(txn, b"base", _unpack_position)
+    return _read_meta(txn, b"base", _unpack_position_and_membership)
 
 
 def read_start_count(txn: ReadTxn) -> int:
     """Read from log/ how often the peer has started."""
-    return _read(txn, b"boot", _unpack_number)
+    return _read_meta(txn, b"boot", _unpack_number)
 
 
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
@@ -310,7 +310,7 @@ def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_h
 
 def read_applied(txn: ReadTxn) -> tuple[LogId, Membership, bytes]:
     """Read from state/ the last applied position, with the membership and the state's hash there."""
-    return _read(txn, b"applied", _unpack_applied)
+    return _read_meta(txn, b"applied", _unpack_applied)
 
 
 def write_last_applied_time(txn: WriteTxn, time_ms: int) -> None:
@@ -320,7 +320,7 @@ def write_last_applied_time(txn: WriteTxn, time_ms: int) -> None:
 
 def read_last_applied_time(txn: ReadTxn) -> int:
     """Read from state/ the group's time at the last applied entry. Return 0 if none is stored."""
-    return 0 if txn.get("meta", b"time") is None else _read(txn, b"time", _unpack_number)
+    return 0 if txn.get("meta", b"time") is None else _read_meta(txn, b"time", _unpack_number)
 
 
 def write_group_and_wall_time(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
@@ -339,7 +339,9 @@ def read_group_and_wall_time(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
     run since, which does not keep the record up to date.
     """
     try:
-        time_ms, wall_ms, its_boot = _read(txn, b"clock", lambda value: [*map(_unpack_number, checked_array(value, 3))])
+        time_ms, wall_ms, its_boot = _read_meta(
+            txn, b"clock", lambda value: [*map(_unpack_number, checked_array(value, 3))]
+        )
     except (CorruptLog, CorruptRecord):
         return None
     return StoredTime(time_ms, wall_ms) if its_boot == boot else None
@@ -357,7 +359,7 @@ def carry_clock_over_restart(txn: WriteTxn, boot: int) -> None:
 
 def read_live_slot(txn: ReadTxn) -> int:
     """Read which slot of state/ is live: 0 or 1."""
-    slot = _read(txn, b"slot", _unpack_number)
+    slot = _read_meta(txn, b"slot", _unpack_number)
     if slot not in (0, 1):
         raise CorruptRecord("meta", b"slot", f"neither 0 nor 1: {slot!r:.40}")
     return slot
@@ -366,14 +368,14 @@ def read_live_slot(txn: ReadTxn) -> int:
 def read_snapshot_install_intent(txn: ReadTxn) -> tuple[LogId, Membership] | None:
     """Read the position and membership of a snapshot whose installation has begun but not finished. Return None if
     there is none."""
-    return None if txn.get("meta", b"intent") is None else _read(txn, b"intent", _unpack_position)
+    return None if txn.get("meta", b"intent") is None else _read_meta(txn, b"intent", _unpack_position_and_membership)
 
 
 def read_entries(txn: ReadTxn, first: int | None = None, last: int | None = None) -> Iterator[Entry]:
     """Yield the log entries with the indexes `first` to `last`, in order; by default all after the last compacted one.
     Raises `CorruptRecord` or `CorruptLog` at the first bad entry."""
     if first is None:
-        first = read_base(txn)[0].index + 1
+        first = read_log_base(txn)[0].index + 1
     stop = None if last is None else index_key(last + 1)
     for key, payload in txn.scan("entries", index_key(first), stop):
         try:
@@ -385,7 +387,7 @@ def read_entries(txn: ReadTxn, first: int | None = None, last: int | None = None
         yield entry
 
 
-def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tuple[LogId, tuple[Entry, ...]]:
+def read_entry_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tuple[LogId, tuple[Entry, ...]]:
     """Read consecutive entries from the index `first` on, until `entries_max` or `bytes_max` is reached. Return the
     position of the entry before them, and the entries.
 
@@ -440,7 +442,7 @@ def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = Tr
 
 def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> None:
     """Write a save and the `journal` lines. The save's entries replace all from the same index on."""
-    write_hard(txn, save.hard)
+    write_hard_state(txn, save.hard)
     if save.first is not None:
         txn.delete_range("entries", index_key(save.first), None)
         append_entries(txn, save.entries)
@@ -459,11 +461,15 @@ def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
     """
     if not records:
         return
-    number = _journal_end(txn)
+    number = _last_journal_line_number(txn)
     owner = stamped_peer_and_incarnation(txn)
     for record in records:
         name = record.name
-        if name.startswith(COMPACTED_LINE_PREFIX) and _is_compaction(txn, number) and _is_compaction(txn, number - 1):
+        if (
+            name.startswith(COMPACTED_LINE_PREFIX)
+            and _is_compaction_line(txn, number)
+            and _is_compaction_line(txn, number - 1)
+        ):
             txn.delete("journal", index_key(number))
             name = name.replace(COMPACTED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX)
         else:
@@ -476,7 +482,7 @@ def write_journal(txn: WriteTxn, records: Sequence[JournalRecord]) -> None:
         txn.delete_range("journal", index_key(1), index_key(number - MAX_JOURNAL_LINES + 1))
 
 
-def _is_compaction(txn: ReadTxn, number: int) -> bool:
+def _is_compaction_line(txn: ReadTxn, number: int) -> bool:
     """Return whether this line of the journal is readable and records a compaction."""
     key = index_key(number)
     try:
@@ -488,7 +494,7 @@ def _is_compaction(txn: ReadTxn, number: int) -> bool:
         return False
 
 
-def _journal_end(txn: ReadTxn) -> int:
+def _last_journal_line_number(txn: ReadTxn) -> int:
     """Return the number of the journal's last line, or 0. That line may be damaged, which must not stop a write to
     log/."""
     try:
@@ -513,7 +519,7 @@ def write_compaction(
     delete.
     """
     write_journal(txn, journal)
-    write_base(txn, base, membership)
+    write_log_base(txn, base, membership)
     stop = index_key(base.index + 1 if first is None else first)
     return txn.delete_range("entries", b"", stop, limit=MAX_ROWS_PER_COMPACTION_COMMIT) < MAX_ROWS_PER_COMPACTION_COMMIT
 
@@ -554,18 +560,18 @@ def write_log_reset_to_snapshot(txn: WriteTxn, at: LogId, membership: Membership
     Later entries stay only if the log has the snapshot's position, with the same term. Return True if they stay.
     """
     try:
-        base, _ = read_base(txn)
+        base, _ = read_log_base(txn)
         payload = txn.get("entries", index_key(at.index))
     except CorruptRecord as error:
         raise CorruptLog(str(error)) from error  # while a peer runs, `CorruptRecord` means state/
     kept = payload is not None and unpack_entry(loads_stored(payload)).id == at
     kept = kept or base == at
-    write_base(txn, at, membership)
+    write_log_base(txn, at, membership)
     txn.delete_range("entries", b"", index_key(at.index + 1) if kept else None)
     txn.delete("meta", b"intent")
-    hard = read_hard(txn)
+    hard = read_hard_state(txn)
     ends = hard.log_end if kept else at
-    write_hard(txn, replace(hard, log_end=ends, highest=max(hard.highest, at)))
+    write_hard_state(txn, replace(hard, log_end=ends, highest=max(hard.highest, at)))
     return kept
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Operation, OperationOutcome
 
-Submitted = tuple[Operation, Callable[[OperationOutcome], Any]]
+SubmittedOperation = tuple[Operation, Callable[[OperationOutcome], Any]]
 """An operation that waits to be proposed, and the callback for its outcome."""
 
 
@@ -17,9 +17,9 @@ def submitted_size(operation: Operation) -> int:
     return len(operation.command) + 96
 
 
-def in_batches(
-    submitted: Sequence[Submitted], limits: NodeLimits, weight: Callable[[bytes], int]
-) -> Iterator[Sequence[Submitted]]:
+def split_into_entry_batches(
+    submitted: Sequence[SubmittedOperation], limits: NodeLimits, weight: Callable[[bytes], int]
+) -> Iterator[Sequence[SubmittedOperation]]:
     """Divide the waiting operations, in order, into batches that each become one entry.
 
     `limits` says at how many bytes or operations a batch ends. `weight(command)` returns how many operations a command

@@ -33,7 +33,7 @@ class LogId(NamedTuple):
 ZERO_LOG_ID = LogId(0, 0)
 """The position before the first entry."""
 
-RESTORED_GROUP_BASE = LogId(1, 2)
+RESTORED_GROUP_BASE_LOG_ID = LogId(1, 2)
 """The base of a group that was created with keys in its state. Term 1 has no leader, so no entry has this position, and
 no log of an empty peer matches it."""
 
@@ -272,7 +272,7 @@ class ReplacementRefused:
     later: bool = True
 
 
-REPAIR_LINE_PREFIX = "repaired: "
+REPAIR_JOURNAL_PREFIX = "repaired: "
 """The prefix of the journal line that records a repair. It is stored on disk."""
 
 

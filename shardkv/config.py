@@ -45,7 +45,7 @@ MAX_SERVER_NAME_BYTES = 255
 
 MAX_CONFIG_NUM = (1 << 23) - 1
 """The largest number of a configuration, 8 million. Multiplied by 2^40, it must still be a valid tick
-(`shardkv.wire.shard_copy.summary_without_source`)."""
+(`shardkv.wire.shard_copy.new_empty_shard_summary`)."""
 
 NO_OWNER_GID = 0
 """The "group" of a shard that has no owner."""

@@ -22,7 +22,7 @@ from shardkv.store.errors import StoreError
 FailureLogger = Callable[[str, BaseException], None]
 """A function that tells the operator that a request has failed, with one line and the error."""
 
-REQUEST_FAILED_PREFIX = "a bug has failed a request"
+REQUEST_BUG_LOG_PREFIX = "a bug has failed a request"
 """The beginning of the log line about a request that a bug has failed."""
 LOGGED_TRACEBACK_FRAMES = 3
 """How many of the traceback's innermost locations that log line names."""
@@ -66,7 +66,7 @@ def log_or_reraise(error: BaseException, what: str, log: FailureLogger | None) -
     places = " < ".join(
         f"{module}:{line}" for module, line in reversed(_traceback_locations(first)[-LOGGED_TRACEBACK_FRAMES:])
     )
-    text = f"{REQUEST_FAILED_PREFIX} ({what}): {type(first).__name__} at {places}"
+    text = f"{REQUEST_BUG_LOG_PREFIX} ({what}): {type(first).__name__} at {places}"
     log(text, error)
     if failure_log_listeners:
         failure_log_listeners[-1](text)

@@ -49,7 +49,7 @@ def _runnable_module(name: str) -> str | None:
         return None
     if spec is None:
         return None
-    return _imports.current_module_name(name) if isinstance(spec.loader, _imports.OldImports) else name
+    return _imports.current_module_name(name) if isinstance(spec.loader, _imports.OldModuleImporter) else name
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shardkv.raftlog.net.access import redact_tokens
-from shardkv.raftlog.net.address import address_list
+from shardkv.raftlog.net.address import parse_address_list
 from shardkv.user_files import read_toml, without_secrets
 
 DEFAULT_CLUSTER_DIR = "shardkv-data"
@@ -35,7 +35,7 @@ MANIFEST_FILE = "cluster.toml"
 SECRET_FILE = "cluster.secret"
 TOKEN_FILE = "admin.token"
 CA_FILE = "ca.crt"
-LOCK_FILE = "lock"
+CLUSTER_LOCK_FILE = "lock"
 EPOCH_FILE, GROUP_RETIRED_FILE, LOG_FORKED_FILE = "epoch", "retired", "forked"
 """The files in a peer's directory that record the controllers' epoch and a retired group (`shardkv.peer.standing`), and
 a fork of the log."""
@@ -47,19 +47,19 @@ PUT_BACK_MARKER_FILE = "put-back"
 LOGS_FOLDER = "logs"
 RUN_FOLDER = "run"
 
-PEER_PREFIX = "server-"
-PEER_PATTERN = f"{PEER_PREFIX}*-*"
+PEER_NAME_PREFIX = "server-"
+PEER_NAME_GLOB = f"{PEER_NAME_PREFIX}*-*"
 """The glob pattern that matches the directories of all peers, and their files too."""
 
 
 def peer_name(gid: int, peer: int) -> str:
     """Return the name of a peer, its directory and its files. Unlike its address, it never changes."""
-    return f"{PEER_PREFIX}{gid}-{peer}"
+    return f"{PEER_NAME_PREFIX}{gid}-{peer}"
 
 
 def parse_peer_name(name: str) -> tuple[int, int] | None:
     """Return the group and the peer in a `peer_name`. None if `name` is not a peer's name."""
-    parts = name.removeprefix(PEER_PREFIX).split("-")
+    parts = name.removeprefix(PEER_NAME_PREFIX).split("-")
     if len(parts) != 2 or not all(part.isascii() and part.isdecimal() for part in parts):
         return None
     gid, peer = int(parts[0][:10]), int(parts[1][:10])
@@ -83,7 +83,7 @@ def log_file(folder: Path, name: str) -> Path:
 
 def peer_directories(folder: Path) -> list[Path]:
     """List the directories in `folder` that look like those of peers, sorted by name."""
-    return sorted(path for path in folder.glob(PEER_PATTERN) if path.is_dir())
+    return sorted(path for path in folder.glob(PEER_NAME_GLOB) if path.is_dir())
 
 
 def peer_directory_to_suggest(directories: Sequence[Path]) -> Path:
@@ -164,7 +164,7 @@ def read_controllers_and_cluster_id(folder: Path) -> tuple[tuple[str, ...], byte
     try:
         match read_toml(folder / MANIFEST_FILE):
             case {"cluster": str(cluster), "groups": {"0": {"addresses": listed}, **groups}}:
-                contacts = Contacts(address_list(listed))
+                contacts = Contacts(parse_address_list(listed))
                 contacts.others = list(_listed_peers(groups))
                 return contacts, bytes.fromhex(cluster)
         raise ValueError("`cluster` or `groups.0.addresses` is missing")
@@ -180,7 +180,7 @@ def _listed_peers(groups: Mapping[Any, Any]) -> Iterator[tuple[int, str]]:
     for gid, group in groups.items():
         with suppress(AttributeError, KeyError, ValueError):
             if group.get("active", True):
-                yield from [(int(gid), address) for address in address_list(group["addresses"])]
+                yield from [(int(gid), address) for address in parse_address_list(group["addresses"])]
 
 
 class InitialDataSource(NamedTuple):

@@ -10,10 +10,15 @@ import os
 import re
 from collections.abc import Sequence
 
-Word = str | bytes | int | os.PathLike[str]
+CommandArgument = str | bytes | int | os.PathLike[str]
 
 
-def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | Sequence[Word] | None) -> str:
+def command(
+    start: str | Sequence[str],
+    /,
+    *arguments: CommandArgument,
+    **options: CommandArgument | Sequence[CommandArgument] | None,
+) -> str:
     """Build one line for a POSIX shell: `command("shardkv peer start", name, dir=folder)`.
 
     `start` is shell text, or a list of words as `subprocess` takes it. An option's name has `_` for `-`, and may end
@@ -26,16 +31,16 @@ def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | S
     for name, given in options.items():
         named += _option_words(name, given)
     texts = [_word_text(argument) for argument in arguments]
-    positional = [_quoted(text) for text in texts]
+    positional = [_shell_quote(text) for text in texts]
     if any(text.startswith("-") for text in texts):  # it would be taken for an option
         words = [*named, "--", *positional]
     else:
         words = [*positional, *named]
-    head = [start] if isinstance(start, str) else map(_quoted, start)
+    head = [start] if isinstance(start, str) else map(_shell_quote, start)
     return " ".join([*head, *words]).strip()  # `start` is "" if only the end of a command is wanted
 
 
-def _option_words(name: str, given: Word | Sequence[Word] | None) -> list[str]:
+def _option_words(name: str, given: CommandArgument | Sequence[CommandArgument] | None) -> list[str]:
     """Return the shell text for each occurrence of one option of `command`."""
     option = "--" + name.rstrip("_").replace("_", "-")
     values = [given] if given is None or isinstance(given, str | bytes | int | os.PathLike) else given
@@ -46,7 +51,7 @@ def _option_words(name: str, given: Word | Sequence[Word] | None) -> list[str]:
         elif value is not None and value is not False:  # 0 and "" are values
             text = _word_text(value)
             separator = "=" if text.startswith("-") else " "  # as a word of its own, it would look like an option
-            words.append(option + separator + _quoted(text))
+            words.append(option + separator + _shell_quote(text))
     return words
 
 
@@ -64,7 +69,7 @@ def wrap_paragraph(text: str, width: int, first: str = "", rest: str = "") -> li
     return lines
 
 
-def _word_text(word: Word) -> str:
+def _word_text(word: CommandArgument) -> str:
     if isinstance(word, int):
         return str(word)
     text = os.fsdecode(word)
@@ -72,7 +77,7 @@ def _word_text(word: Word) -> str:
     return f"./{text}" if isinstance(word, os.PathLike) and text.startswith(("-", "~")) else text
 
 
-def _quoted(text: str) -> str:
+def _shell_quote(text: str) -> str:
     if re.fullmatch(r"(?!=)[\w@%+=:,./-]+", text):  # zsh expands a leading =
         return text
     if text.isprintable() and "`" not in text:

@@ -93,7 +93,7 @@ def _count_line_ends(text: str) -> int:
 
 def _decoded_chunks(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator[str]:
     too_large = BadText(f"larger than the limit of {_size_text(limit)} for such a file")
-    if _known_size(stream) > limit:
+    if _file_size_or_zero(stream) > limit:
         raise too_large
     data = _read_chunk(stream)
     while 0 < len(data) < len(codecs.BOM_UTF32) and (more := _read_chunk(stream)):  # a pipe without a buffer
@@ -132,7 +132,7 @@ def _read_chunk(stream: BinaryIO) -> bytes:
     return data
 
 
-def _known_size(stream: BinaryIO) -> int:
+def _file_size_or_zero(stream: BinaryIO) -> int:
     try:
         return os.fstat(stream.fileno()).st_size
     except OSError:  # it is in memory
@@ -262,7 +262,7 @@ def _copy_paste_error_hint(text: str, message: str) -> str:
 # --- paths -----------------------------------------------------------------------------------------------------------
 
 
-def user_path(given: str | os.PathLike[str], base: Path = Path()) -> Path:
+def expand_user_path(given: str | os.PathLike[str], base: Path = Path()) -> Path:
     """Return the path that somebody has typed, relative to `base`. `~` is the home directory, as in a shell.
 
     Earlier releases made a folder with the name `~` instead, and what they have stored there is still found. Raises

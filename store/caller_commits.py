@@ -28,8 +28,8 @@ from shardkv.store.failpoints import DurableStepFailpoints, Failpoint
 from shardkv.store.lmdb_engine import LmdbEngine, _format_lmdb_error, _WriteTxn
 from shardkv.store.records import add_checksum_header, verify_and_unwrap_record
 
-_LMDB_TRANSACTION: Any = lmdb.Transaction
-LMDB_IS_C_EXTENSION = isinstance(_LMDB_TRANSACTION.commit, MethodDescriptorType)
+_LMDB_TRANSACTION_CLASS: Any = lmdb.Transaction
+LMDB_IS_C_EXTENSION = isinstance(_LMDB_TRANSACTION_CLASS.commit, MethodDescriptorType)
 """False if the package `lmdb` uses its pure-Python variant. Then the module's rule cannot be kept, so drafts must not
 be used."""
 
@@ -95,10 +95,10 @@ class BufferedWriteTxn:
         from `txns`, without running Python code."""
         dbs = self._dbs
         return [
-            map(_LMDB_TRANSACTION.delete, txns, (key,), (b"",), (dbs[table],))
+            map(_LMDB_TRANSACTION_CLASS.delete, txns, (key,), (b"",), (dbs[table],))
             if payload is None
             else map(
-                _LMDB_TRANSACTION.put,
+                _LMDB_TRANSACTION_CLASS.put,
                 txns,
                 (key,),
                 (add_checksum_header(table, key, payload),),
@@ -173,7 +173,7 @@ class ThreadSharedEngine:
             *draft.write_iterators(txns),
             _failpoint_iterator(step.commit),
             before,
-            map(_LMDB_TRANSACTION.commit, begun),
+            map(_LMDB_TRANSACTION_CLASS.commit, begun),
             _failpoint_iterator(step.done),
             map(setattr, (self,), ("_turn",), (_CommitTurn(),)),
             map(call, (turn.until_passed.release,)),

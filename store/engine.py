@@ -55,7 +55,7 @@ class EngineFenced(StoreError):
     """The engine was fenced, because its peer is ending. Nothing reaches the disk any more."""
 
 
-def bad_key(table: str, key: bytes) -> StoreError:
+def bad_key_error(table: str, key: bytes) -> StoreError:
     """Make the error for a key that is empty or too long."""
     return StoreError(f"a key of {len(key)} bytes in table {table!r}, allowed are 1 to {MAX_KEY_BYTES}")
 

@@ -111,7 +111,7 @@ def failpoint(name: str, what: str) -> Failpoint:
     return FAILPOINTS[name]
 
 
-def durable_step(name: str, what: str) -> DurableStepFailpoints:
+def durable_step_failpoints(name: str, what: str) -> DurableStepFailpoints:
     """Create the three failpoints of a write."""
     return DurableStepFailpoints(
         failpoint(f"{name}.begin", f"{what}: before anything is written"),
@@ -120,14 +120,14 @@ def durable_step(name: str, what: str) -> DurableStepFailpoints:
     )
 
 
-def remote_step(name: str, what: str) -> RemoteStepFailpoints:
+def remote_step_failpoints(name: str, what: str) -> RemoteStepFailpoints:
     """Create the two failpoints of a request."""
     return RemoteStepFailpoints(
         failpoint(f"{name}.begin", f"{what}: before the request"), failpoint(f"{name}.done", f"{what}: after the reply")
     )
 
 
-UNNAMED_WRITE_STEP = durable_step("job", "any other write")
+UNNAMED_WRITE_STEP = durable_step_failpoints("job", "any other write")
 
 
 @dataclass

@@ -26,16 +26,16 @@ from shardkv.store.directory import (
     close_on_fork,
     device_and_inode_at,
     end_ownership,
+    has_foreign_byte_lock,
     is_any_replaced,
     lock_range,
-    locked_by_others,
 )
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lock_file import is_mapped
 from shardkv.store.process_local import file_identity
-from shardkv.store.semaphores import HAS_SEMAPHORES, remove_unused, unlock_abandoned_semaphores
+from shardkv.store.semaphores import HAS_SEMAPHORES, remove_unused_semaphores, unlock_abandoned_semaphores
 
-Identity = tuple[int, int] | None
+FileIdentity = tuple[int, int] | None
 """The device and the inode of a file; None if there is no file."""
 
 _HAS_RANGE_LOCKS = sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK")
@@ -55,8 +55,8 @@ class HeldFiles:
     def __init__(self, path: Path, owner: int, until: ExitStack) -> None:
         """Open the files, right before LMDB does. `owner` is the descriptor of owner.lock. Close `until` after the
         database. Raises `OSError` or `CannotOpen`."""
-        _refuse_if_read_here(path)
-        remove_unused(path)
+        _refuse_if_open_for_reading(path)
+        remove_unused_semaphores(path)
         self._path = path
         self.parent = device_and_inode_at(path.parent)
         """The device and inode of the directory that contained the database when it was opened."""
@@ -66,7 +66,7 @@ class HeldFiles:
         with chown_new_paths_like_parent(path / LOCK_FILE):
             self._lock = _hold_open(path / LOCK_FILE, os.O_CREAT | (os.O_RDWR if HAS_SEMAPHORES else 0), until)
         self.places = database_paths(path)
-        self.identities: list[Identity] = [directory, *map(file_identity, (self.data, self._lock, owner))]
+        self.identities: list[FileIdentity] = [directory, *map(file_identity, (self.data, self._lock, owner))]
         """The device and inode of each of `places`. No other file can get the same inode while the descriptor is
         open."""
 
@@ -155,19 +155,19 @@ def writer_lock_file_status(path: Path) -> WriterLockFileStatus:
         byte = _claim_byte_offset(list(map(device_and_inode_at, database_paths(path))))
         if _has_other_claim(data.fileno(), byte):
             return WriterLockFileStatus.OTHER
-        if locked_by_others(data.fileno(), byte, 1):
+        if has_foreign_byte_lock(data.fileno(), byte, 1):
             return WriterLockFileStatus.SAME
     return WriterLockFileStatus.UNKNOWN
 
 
-def _claim_byte_offset(identities: list[Identity]) -> int:
+def _claim_byte_offset(identities: list[FileIdentity]) -> int:
     """Return the offset of the byte that a writer locks if its `database_paths` have these `identities`. Processes of
     older releases lock the same byte."""
     return WRITER_CLAIM_OFFSET + 1 + crc32(repr([identity and identity[1] for identity in identities]).encode())
 
 
 def _has_other_claim(handle: int, byte: int) -> bool:
-    return locked_by_others(handle, WRITER_CLAIM_OFFSET, byte - WRITER_CLAIM_OFFSET) or locked_by_others(
+    return has_foreign_byte_lock(handle, WRITER_CLAIM_OFFSET, byte - WRITER_CLAIM_OFFSET) or has_foreign_byte_lock(
         handle, byte + 1, 2 * WRITER_CLAIM_OFFSET - byte
     )
 
@@ -180,7 +180,7 @@ def _hold_open(file: Path, flags: int, until: ExitStack) -> int:
     return handle
 
 
-def _refuse_if_read_here(path: Path) -> None:
+def _refuse_if_open_for_reading(path: Path) -> None:
     """Raise `CannotOpen` if this process reads the database. py-lmdb would refuse too, but then closing our descriptor
     of lock.mdb would end that reader's locks."""
     with suppress(OSError):  # only Linux and macOS can tell

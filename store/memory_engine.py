@@ -24,9 +24,9 @@ from shardkv.store.engine import (
     NumberedReadTxn,
     StoreError,
     WriteTxn,
-    bad_key,
+    bad_key_error,
 )
-from shardkv.store.overlay import Item, Layer
+from shardkv.store.overlay import KeyAndPayload, Layer
 from shardkv.store.records import add_checksum_header, verify_and_unwrap_record, verify_and_unwrap_records
 
 MAP_SIZE_BYTES = 1 << 40
@@ -210,7 +210,7 @@ class MemoryReadTxn:
             return [(key, table.records[key]) for key in keys]
         merged: dict[bytes, bytes | None] = {key: table.records[key] for key in keys}
         merged.update((key, layer.writes[key]) for key in layer.keys(start, stop))
-        found: list[Item] = sorted(merged.items())
+        found: list[KeyAndPayload] = sorted(merged.items())
         return [(key, record) for key, record in found if record is not None]
 
     def get(self, table: str, key: bytes) -> bytes | None:
@@ -251,7 +251,7 @@ class MemoryWriteTxn(MemoryReadTxn):
         """See `WriteTxn.put`."""
         self._table(table)
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise bad_key(table, key)
+            raise bad_key_error(table, key)
         if append:
             last = next(self._scan_records(table, b"", None, reverse=True), None)
             if last is not None and key <= last[0]:

@@ -34,9 +34,9 @@ from shardkv.store.directory import (
     SHARER_LOCK_RANGE,
     close_on_fork,
     end_ownership,
+    has_foreign_byte_lock,
     has_sharers,
     lock_range,
-    locked_by_others,
     share_ownership,
     wrong_owner_hint,
 )
@@ -61,7 +61,7 @@ each further concurrent read."""
 READER_SLOTS_WHEN_CLOSED = 256
 """The number of reader slots that stay allocated in lock.mdb while the database is closed. They are all that is
 available if it is reopened on a full disk."""
-WRITES_PER_READER_CHECK = 64
+WRITES_PER_DEAD_READER_CHECK = 64
 """The number of writes after which a process frees the slots of dead readers. Until then, those slots keep pages from
 being reused."""
 LOCK_WAIT_POLL_S = 0.05
@@ -95,7 +95,7 @@ def why_not_shareable(path: Path) -> str:
         return "this kernel lacks open file description locks"
     try:
         _boot_and_pid_namespace_id()
-        kind = _file_system(next(place for place in (path, *path.parents) if place.exists()))
+        kind = _file_system_type(next(place for place in (path, *path.parents) if place.exists()))
     except OSError as error:
         return f"{error.filename} cannot be read{wrong_owner_hint(error)}"
     return (
@@ -112,7 +112,7 @@ def _lacks_descriptor_locks() -> bool:
     return False
 
 
-def _file_system(path: Path) -> str:
+def _file_system_type(path: Path) -> str:
     device = path.stat().st_dev
     for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n"):
         fields = line.split(b" ")
@@ -174,7 +174,7 @@ def _try_write_lock(handle: int, keep_waiting: Callable[[], bool] | None) -> boo
                 return False
 
 
-def lock_holder(path: Path) -> str:
+def describe_lock_holder(path: Path) -> str:
     """Describe the process that holds the write lock, for an error message: "process PID" or "another process"."""
     with suppress(OSError):
         inode = f":{path.stat().st_ino}"
@@ -226,8 +226,8 @@ class MultiProcessEngine(LmdbEngine):
             # py-lmdb takes the mutex of LMDB's table of readers while holding the GIL. A process that was stopped with
             # that mutex would freeze all others. A spare transaction keeps its slot, so the usual read does not need
             # the mutex.
-            map_bytes = _agreed_map_bytes(path, owner, is_first)
-            readers = _allocate_readers(path) if is_first else DEFAULT_READERS
+            map_bytes = _agree_on_map_bytes(path, owner, is_first)
+            readers = _allocate_reader_slots(path) if is_first else DEFAULT_READERS
             lmdb_locks = locks.enter_context(ExitStack())
             files = HeldFiles(path, owner, lmdb_locks)
             env = _open_env(path, len(tables), map_bytes, create=False, readers=readers, spare=1)
@@ -267,7 +267,7 @@ class MultiProcessEngine(LmdbEngine):
                         # The disk may have the meta page of that commit, whose pages this one is about to overwrite.
                         # LMDB has restored the old meta page, but only in the page cache.
                         self._env.sync(True)
-                    if not next(self._writes) % WRITES_PER_READER_CHECK:
+                    if not next(self._writes) % WRITES_PER_DEAD_READER_CHECK:
                         self.check_readers()
                     yield txn
         finally:
@@ -318,7 +318,7 @@ class MultiProcessEngine(LmdbEngine):
     def has_other_sharers(self) -> bool:
         """Return whether another process shares the database. No process can join while the caller holds the write
         lock."""
-        return locked_by_others(self.owner, *SHARER_LOCK_RANGE)
+        return has_foreign_byte_lock(self.owner, *SHARER_LOCK_RANGE)
 
     def waited_s(self) -> float:
         """Return for how long a write of this process has been waiting for the write lock. 0 if none is."""
@@ -360,7 +360,7 @@ def _reader_table_bytes(readers: int) -> int:
     return _READER_SLOT_BYTES * (readers + 2)
 
 
-def _allocate_readers(path: Path) -> int:
+def _allocate_reader_slots(path: Path) -> int:
     """Let the first sharer allocate the table of readers, and return how many to ask LMDB for. LMDB uses all that fit
     into the file, so a full disk gets the default. A longer file would have holes (see `shardkv.store.lock_file`)."""
     prepare_lock_file(path)
@@ -373,7 +373,7 @@ def _allocate_readers(path: Path) -> int:
     return MAX_READERS
 
 
-def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
+def _agree_on_map_bytes(path: Path, owner: int, is_first: bool) -> int:
     """Return the size of the sharers' map.
 
     The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""

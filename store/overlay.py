@@ -21,9 +21,9 @@ from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Protocol
 
-from shardkv.store.engine import MAX_KEY_BYTES, ReadTxn, StoreError, WriteTxn, bad_key
+from shardkv.store.engine import MAX_KEY_BYTES, ReadTxn, StoreError, WriteTxn, bad_key_error
 
-Item = tuple[bytes, bytes | None]
+KeyAndPayload = tuple[bytes, bytes | None]
 
 
 # --- layers ----------------------------------------------------------------------------------------------------------
@@ -61,7 +61,7 @@ class Layer:
         writes[key] = value
         return size + len(key) + ENTRY_OVERHEAD_BYTES
 
-    def put_all(self, items: Sequence[Item]) -> int:
+    def put_all(self, items: Sequence[KeyAndPayload]) -> int:
         """Add all `items` as `put` does, and return by how many bytes the layer has grown. No key may occur twice."""
         new = dict(items)
         if not self.writes.keys().isdisjoint(new):
@@ -90,7 +90,7 @@ class Layer:
         high = len(ordered) if stop is None else bisect_left(ordered, stop)
         return ordered[low:high]
 
-    def items(self, start: bytes, stop: bytes | None, *, reverse: bool) -> Iterator[Item]:
+    def items(self, start: bytes, stop: bytes | None, *, reverse: bool) -> Iterator[KeyAndPayload]:
         """Yield all (key, value or None) with start <= key < stop, in order or in reverse.
 
         Do not write to the layer while iterating."""
@@ -113,7 +113,9 @@ class Layer:
 Layers = dict[str, Layer]
 
 
-def merge_layers(upper: Iterator[Item], lower: Iterator[Item], *, reverse: bool) -> Iterator[Item]:
+def merge_layers(
+    upper: Iterator[KeyAndPayload], lower: Iterator[KeyAndPayload], *, reverse: bool
+) -> Iterator[KeyAndPayload]:
     """Merge two streams, both in order or in reverse order. If both have a key, the upper one's value is used."""
     above, below = next(upper, None), next(lower, None)
     while above is not None and below is not None:
@@ -134,7 +136,7 @@ def merge_layers(upper: Iterator[Item], lower: Iterator[Item], *, reverse: bool)
         yield from lower
 
 
-def _not_deleted(items: Iterator[Item]) -> Iterator[tuple[bytes, bytes]]:
+def _not_deleted(items: Iterator[KeyAndPayload]) -> Iterator[tuple[bytes, bytes]]:
     for key, payload in items:
         if payload is not None:
             yield key, payload
@@ -143,7 +145,7 @@ def _not_deleted(items: Iterator[Item]) -> Iterator[tuple[bytes, bytes]]:
 # --- the overlay -----------------------------------------------------------------------------------------------------
 
 
-class Readable(Protocol):
+class ReadableEngine(Protocol):
     """What an overlay needs of an `Engine`."""
 
     @property
@@ -170,7 +172,7 @@ class Overlay:
     flush it now and then, even if it is small.
     """
 
-    def __init__(self, engine: Readable) -> None:
+    def __init__(self, engine: ReadableEngine) -> None:
         self._engine = engine
         self._active: Layers = {table: Layer() for table in engine.tables}
         self._flushing: Layers | None = None
@@ -267,7 +269,7 @@ class Overlay:
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
         """See `WriteTxn.put`. The write is pending until a flush."""
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise bad_key(table, key)
+            raise bad_key_error(table, key)
         if append:
             last = self.last(table)
             if last is not None and key <= last[0]:
@@ -299,7 +301,7 @@ class Overlay:
         self._active_bytes += self._active[table].put_all(doomed)
         return len(doomed)
 
-    def restore(self, table: str, rows: Sequence[Item]) -> None:
+    def restore(self, table: str, rows: Sequence[KeyAndPayload]) -> None:
         """Set each key in `rows` to its payload, or delete it if the payload is None, without reading it first. No key
         may occur twice."""
         self._active_bytes += self._layers(table)[0].put_all(rows)

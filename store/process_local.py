@@ -32,7 +32,7 @@ class ProcessLocal(Generic[T]):
         self._make, self.leave = make, leave
 
     def __call__(self) -> T:
-        values = notice_fork()
+        values = reset_if_forked()
         value: T = values[self] if self in values else values.setdefault(self, self._make())
         return value
 
@@ -46,7 +46,7 @@ def file_identity(descriptor: int) -> tuple[int, int] | None:
     return status.st_dev, status.st_ino
 
 
-def notice_fork() -> dict[ProcessLocal[Any], Any]:
+def reset_if_forked() -> dict[ProcessLocal[Any], Any]:
     """Return this process's values of all `ProcessLocal` objects. In a newly forked child, first release the parent's
     values."""
     if (process := getpid()) not in _values_by_pid:
@@ -61,4 +61,4 @@ def notice_fork() -> dict[ProcessLocal[Any], Any]:
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=notice_fork)
+    os.register_at_fork(after_in_child=reset_if_forked)

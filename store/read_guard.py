@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, database_fingerprint, device_and_inode_at
-from shardkv.store.held_files import Identity, WriterLockFileStatus, writer_lock_file_status
+from shardkv.store.held_files import FileIdentity, WriterLockFileStatus, writer_lock_file_status
 
 if TYPE_CHECKING:  # a command that leaves the reading to other processes starts faster without the engine
     from shardkv.store.lmdb_engine import LmdbEngine
@@ -32,7 +32,7 @@ class ReadGuard:
     def __init__(self, path: Path, *, lock: bool) -> None:
         self.path = path
         self._fingerprint = database_fingerprint(path)
-        self._data, lock_file = _identity(path / DATA_FILE), _identity(path / LOCK_FILE)
+        self._data, lock_file = _file_identity_or_none(path / DATA_FILE), _file_identity_or_none(path / LOCK_FILE)
         self._writer = writer_lock_file_status(path) if lock else WriterLockFileStatus.UNKNOWN
         self.lock = lock and self._writer is not WriterLockFileStatus.OTHER
         """Whether the reader must take LMDB's locks."""
@@ -45,7 +45,9 @@ class ReadGuard:
             undo.callback(engine.close)
             # A writer has checked its own lock file, and a slow commit of it would look like a stale one.
             if not (self.lock and self._writer is WriterLockFileStatus.UNKNOWN and _lock_file_lags(engine)):
-                self._lock_file = self._lock_file or _identity(self.path / LOCK_FILE)  # the opening may have made it
+                self._lock_file = self._lock_file or _file_identity_or_none(
+                    self.path / LOCK_FILE
+                )  # the opening may have made it
                 undo.pop_all()
                 return engine
         self.lock = False
@@ -59,7 +61,10 @@ class ReadGuard:
         if not self.lock or self._lock_file is None:
             return False
         # A data file that has left the directory gets no new writer. That is the usual case after a shrink.
-        return _identity(self.path / LOCK_FILE) == self._lock_file or _identity(self.path / DATA_FILE) != self._data
+        return (
+            _file_identity_or_none(self.path / LOCK_FILE) == self._lock_file
+            or _file_identity_or_none(self.path / DATA_FILE) != self._data
+        )
 
 
 def _lock_file_lags(engine: LmdbEngine) -> bool:
@@ -74,7 +79,7 @@ def _lock_file_lags(engine: LmdbEngine) -> bool:
     return True
 
 
-def _identity(file: Path) -> Identity:
+def _file_identity_or_none(file: Path) -> FileIdentity:
     with suppress(OSError):
         return device_and_inode_at(file)
     return None

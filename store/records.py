@@ -46,7 +46,7 @@ _SHIFTED_RECORD_VERSION = RECORD_VERSION << 32
 
 
 @lru_cache(maxsize=4096)
-def _head_crc(table: str, key_bytes: int) -> int:
+def _table_and_key_length_crc(table: str, key_bytes: int) -> int:
     name = table.encode()
     return crc32(len(name).to_bytes(2, "big") + name + key_bytes.to_bytes(2, "big"))
 
@@ -54,19 +54,19 @@ def _head_crc(table: str, key_bytes: int) -> int:
 def add_checksum_header(table: str, key: bytes, payload: bytes) -> bytes:
     """Return the record to store for `payload` under `key` in `table`: the payload with a version and a checksum before
     it."""
-    return (_SHIFTED_RECORD_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(
+    return (_SHIFTED_RECORD_VERSION + crc32(payload, crc32(key, _table_and_key_length_crc(table, len(key))))).to_bytes(
         RECORD_HEADER_BYTES, "big"
     ) + payload
 
 
-def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+def add_checksum_headers(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
     """Yield (key, record) for each (key, payload) in `rows`. This is `add_checksum_header` in bulk, without a function
     call for each record."""
     key_bytes, head = -1, 0
     for key, payload in rows:
         if len(key) != key_bytes:
             key_bytes = len(key)
-            head = _head_crc(table, key_bytes)
+            head = _table_and_key_length_crc(table, key_bytes)
         yield (
             key,
             (_SHIFTED_RECORD_VERSION + crc32(payload, crc32(key, head))).to_bytes(RECORD_HEADER_BYTES, "big") + payload,
@@ -76,7 +76,7 @@ def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tu
 def verify_and_unwrap_record(table: str, key: bytes, record: bytes) -> bytes:
     """Return the payload of a record. Raises `CorruptRecord` if the record is damaged."""
     payload = record[RECORD_HEADER_BYTES:]
-    computed = crc32(payload, crc32(key, _head_crc(table, len(key))))
+    computed = crc32(payload, crc32(key, _table_and_key_length_crc(table, len(key))))
     if record[:RECORD_HEADER_BYTES] != (_SHIFTED_RECORD_VERSION + computed).to_bytes(RECORD_HEADER_BYTES, "big"):
         raise _corruption_error(table, key, record, computed)
     return payload
@@ -94,7 +94,7 @@ def verify_and_unwrap_records(
             return
         if len(key) != key_bytes:
             key_bytes = len(key)
-            head = _head_crc(table, key_bytes)
+            head = _table_and_key_length_crc(table, key_bytes)
         payload = record[RECORD_HEADER_BYTES:]
         computed = crc32(payload, crc32(key, head))
         if record[:RECORD_HEADER_BYTES] != (_SHIFTED_RECORD_VERSION + computed).to_bytes(RECORD_HEADER_BYTES, "big"):

@@ -31,7 +31,7 @@ from shardkv.store.space import RESERVE_BYTES, disk_free
 
 COMMIT_OVERHEAD_BYTES = 256 << 10
 """The space that any commit may need for the upper pages of its trees, and for the list of free pages."""
-MAX_COPIED_PAGES_BYTES = 24 << 20
+MAX_COPY_ON_WRITE_BYTES = 24 << 20
 """The cap on the estimate for pages that a commit copies because a few of their rows change. It is well below the
 threshold of the low-space alarm: a database that has filled its own disk must still be able to delete."""
 MIN_CLOSED_RESERVE_BYTES = 112 << 10
@@ -102,7 +102,7 @@ class Reserve:
 
     def _needed_bytes(self, txn: WriteTxn, used_bytes: int) -> int:
         new_bytes, copied_bytes = self._engine.estimate_write_bytes(txn)
-        copied_bytes = min(copied_bytes, used_bytes, MAX_COPIED_PAGES_BYTES)
+        copied_bytes = min(copied_bytes, used_bytes, MAX_COPY_ON_WRITE_BYTES)
         # A small database has few upper pages and free pages, so it needs less slack.
         return min(
             max(new_bytes, copied_bytes) + COMMIT_OVERHEAD_BYTES,

@@ -20,7 +20,7 @@ MIN_SEGMENTS_PER_BUDGET = 32
 """A small budget is divided into this many files, so deleting one gives up little of it."""
 
 
-class Files(Protocol):
+class SegmentFiles(Protocol):
     """The storage of the numbered segment files. Each method may raise `OSError`."""
 
     def sizes(self) -> dict[int, int]:
@@ -34,7 +34,7 @@ class Files(Protocol):
 
 
 class DiskFiles:
-    """`Files` in a folder, which the first write creates. Only its owner may read it."""
+    """`SegmentFiles` in a folder, which the first write creates. Only its owner may read it."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -88,7 +88,7 @@ class DiskFiles:
 
 
 class MemoryFiles:
-    """`Files` in memory, for simulated peers."""
+    """`SegmentFiles` in memory, for simulated peers."""
 
     def __init__(self) -> None:
         self.files: dict[int, bytearray] = {}
@@ -109,14 +109,14 @@ class MemoryFiles:
         return sys.maxsize
 
 
-class Segments:
+class SegmentWriter:
     """A writer that appends to the newest file.
 
     It starts with a new one, because the last one may end with half a write. Use it from one thread at a time.
     Everything here may raise `OSError`; create a new object afterwards.
     """
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: SegmentFiles) -> None:
         self._files = files
         self._sizes = files.sizes()
         self._newest = max(self._sizes, default=0) + 1

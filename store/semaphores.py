@@ -27,7 +27,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
-from shardkv.store.directory import LOCK_FILE, descriptor_of, device_and_inode_at, is_open_here
+from shardkv.store.directory import LOCK_FILE, device_and_inode_at, find_open_descriptor, is_open_here
 from shardkv.store.process_local import file_identity
 
 HAS_SEMAPHORES = sys.platform == "darwin"
@@ -40,7 +40,7 @@ _DATABASE_OPEN_ATTEMPTS = 8
 T = TypeVar("T")
 
 
-def remove_unused(path: Path) -> None:
+def remove_unused_semaphores(path: Path) -> None:
     """Remove the semaphores that killed processes have left behind, for the database at `path` and for all deleted lock
     files.
 
@@ -51,16 +51,16 @@ def remove_unused(path: Path) -> None:
         _remove_unused([path / LOCK_FILE])
 
 
-def remove_unused_below(folder: Path) -> None:
-    """Remove unused semaphores as `remove_unused` does, for each database at any depth below `folder`. The folder need
-    not exist."""
+def remove_unused_semaphores_below(folder: Path) -> None:
+    """Remove unused semaphores as `remove_unused_semaphores` does, for each database at any depth below `folder`. The
+    folder need not exist."""
     if HAS_SEMAPHORES:
         _remove_unused([Path(directory, LOCK_FILE) for directory, _, files in os.walk(folder) if LOCK_FILE in files])
 
 
-def remove_all_unused() -> None:
-    """Remove unused semaphores as `remove_unused` does, for each lock file that has a hard link in the user's temporary
-    folder. No other thread may be opening a database."""
+def remove_all_unused_semaphores() -> None:
+    """Remove unused semaphores as `remove_unused_semaphores` does, for each lock file that has a hard link in the
+    user's temporary folder. No other thread may be opening a database."""
     if HAS_SEMAPHORES:
         _remove_unused(list(_list_lock_file_links()))
 
@@ -93,18 +93,18 @@ def _remove_if_unused(lock_file: Path, noted: bytes) -> None:
     with lock_file.open("rb", buffering=0) as file:
         own = noted or _read_name_suffix(file.fileno())
         # Never lock a copy: a process that waits for the lock then trusts the names, and removes them at its end.
-        if not _existing_names(own) or not _is_name_derived_from_file(own, file.fileno()):
+        if not _existing_semaphore_names(own) or not _is_name_derived_from_file(own, file.fileno()):
             return
         checked = file_identity(file.fileno())
     with lock_file.open("r+b", buffering=0) as file:
         if file_identity(handle := file.fileno()) != checked:
             return
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 0)  # each user of the database has a lock on this byte
-        names = _existing_names(own)
+        names = _existing_semaphore_names(own)
         if (now := _read_name_suffix(handle)) and now != own:
             # Another process has opened the database since, and was killed too.
             if _is_name_derived_from_file(now, handle):
-                names += _existing_names(now)
+                names += _existing_semaphore_names(now)
             else:  # a copy was written over the file, so hide its names from a process that waits
                 os.pwrite(handle, os.pread(handle, _LOCK_FILE_HEADER_BYTES, 0).replace(now, own), 0)
         for name in names:
@@ -115,7 +115,7 @@ def unlock_abandoned_semaphores(lock_file: int) -> bool:
     """Free the semaphores that a killed process has left taken. Return False if the lock file must be replaced.
 
     The caller must have excluded all other writers, and not have opened the database yet."""
-    if not HAS_SEMAPHORES or not (names := _existing_names(_read_name_suffix(lock_file))):
+    if not HAS_SEMAPHORES or not (names := _existing_semaphore_names(_read_name_suffix(lock_file))):
         return True
     if not _is_name_derived_from_file(names[0], lock_file):
         return False
@@ -167,7 +167,7 @@ def _read_name_suffix(lock_file: int) -> bytes:
     return found[1] if found else b""
 
 
-def _existing_names(ending: bytes) -> list[bytes]:
+def _existing_semaphore_names(ending: bytes) -> list[bytes]:
     names = []
     for name in (b"/MDBr" + ending, b"/MDBw" + ending) if ending else ():
         with _open_semaphore(name) as semaphore:
@@ -221,7 +221,7 @@ def _links_folder() -> Path:
 
 def _hard_link_lock_file(lock_file: Path) -> None:
     # Through LMDB's own descriptor, because closing another one would end its locks. A reader without locks has none.
-    if (handle := descriptor_of(lock_file)) is not None and (ending := _read_name_suffix(handle)):
+    if (handle := find_open_descriptor(lock_file)) is not None and (ending := _read_name_suffix(handle)):
         (folder := _links_folder()).mkdir(0o700, exist_ok=True)
         (folder / ending.hex()).hardlink_to(lock_file)  # in hex, because APFS ignores case
 
@@ -236,10 +236,10 @@ def _list_lock_file_links() -> dict[Path, os.stat_result]:
 
 
 def _delete_link_if_stale(link: Path, ending: bytes) -> None:
-    if not _existing_names(ending):
+    if not _existing_semaphore_names(ending):
         # A process may have just made the same names again, and found this link. So free its name, and then look again.
         moved = link.rename(link.with_suffix(f".{os.getpid()}"))
-        if not _existing_names(ending):
+        if not _existing_semaphore_names(ending):
             moved.unlink()
 
 

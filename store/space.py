@@ -38,7 +38,7 @@ _UNLIMITED_BYTES = 1 << 50
 
 
 @dataclass(frozen=True, slots=True)
-class Space:
+class SpaceStatus:
     """The free space of a database, in bytes, and whether it is too little (`alarm`). `freed_bytes` is the part that
     consists of free pages inside the file. `wanted_bytes` is the additional disk space that would end the alarm for the
     disk, and `live_bytes` is the size of the pages with data."""
@@ -82,7 +82,7 @@ def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = MIN
     )
 
 
-def format_shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
+def format_shortage(spaces: Sequence[SpaceStatus], missing_bytes: int = 0) -> str:
     """Return a message that tells the operator how much space must be freed, and how, or "" if there is enough.
 
     The last of `spaces` belongs to the database that holds the keys. `missing_bytes` is the space that the writers need
@@ -109,7 +109,7 @@ def format_shortage(spaces: Sequence[Space], missing_bytes: int = 0) -> str:
     return f"short of space, only deletes are accepted: {advice}"
 
 
-def _advice_to_delete(spaces: Sequence[Space], disk_left: int, wanted: int) -> str:
+def _advice_to_delete(spaces: Sequence[SpaceStatus], disk_left: int, wanted: int) -> str:
     """Return the clause that offers deleting keys instead of freeing `wanted` bytes, or "" if that would not help."""
     *others, keys = spaces
     live = keys.live_bytes
@@ -155,7 +155,7 @@ class SpaceMonitor:
         self._disk_free_bytes = disk_free_bytes
         self._alarm = False
 
-    def poll(self) -> Space:
+    def poll(self) -> SpaceStatus:
         """Measure the free space, and update the alarm.
 
         Raises `EngineFenced` after the engine's end, and `OSError` if the directory is gone."""
@@ -169,4 +169,4 @@ class SpaceMonitor:
         disk_reserve = self.disk_reserve_bytes + min(info.used_bytes // 8, self.disk_reserve_bytes)
         self._alarm = map_free < self.map_reserve_bytes * factor or free < disk_reserve * factor
         wanted = max(0, int(disk_reserve * ALARM_HYSTERESIS_FACTOR) - free) if self._alarm else 0
-        return Space(map_free, free, self._alarm, freed, wanted, info.used_bytes - freed)
+        return SpaceStatus(map_free, free, self._alarm, freed, wanted, info.used_bytes - freed)

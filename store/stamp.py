@@ -58,7 +58,7 @@ _MISMATCH_MESSAGES = {
 }
 
 
-def _decoded(payload: bytes) -> Any:
+def _decode_stamp_cbor(payload: bytes) -> Any:
     if len(payload) > _MAX_STAMP_BYTES:
         raise ValueError(f"it has {len(payload)} bytes, at most {_MAX_STAMP_BYTES}")
     return cbor2.loads(payload)
@@ -77,7 +77,7 @@ def raise_format_version(txn: WriteTxn, version: int) -> None:
         payload = txn.get("meta", STAMP_KEY)
     except CorruptRecord:
         return
-    if payload is not None and (row := _decoded(payload))[0] < version:
+    if payload is not None and (row := _decode_stamp_cbor(payload))[0] < version:
         txn.put("meta", STAMP_KEY, cbor2.dumps([version, *row[1:]]))
 
 
@@ -89,7 +89,7 @@ def stamped_peer_and_incarnation(txn: ReadTxn) -> tuple[int, int] | None:
         return None
     if payload is None:
         return None
-    peer, incarnation = _decoded(payload)[6:8]
+    peer, incarnation = _decode_stamp_cbor(payload)[6:8]
     return int(peer), int(incarnation)
 
 
@@ -103,7 +103,7 @@ def read_stamp(txn: ReadTxn, path: str) -> Stamp:
     if payload is None:
         raise FormatMismatch(f"{path} has no format stamp: it is not a directory of shardkv")
     try:
-        row = _decoded(payload)
+        row = _decode_stamp_cbor(payload)
     except (cbor2.CBORDecodeError, ValueError) as error:
         raise FormatMismatch(f"{path} has an unreadable format stamp: {error}") from error
     if not isinstance(row, list) or not row or not isinstance(row[0], int):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from shardkv.compiled import libraries
+from shardkv.compiled import loadable_library_names
 from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import PORT_SLICE_ENV_VAR
@@ -121,7 +121,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if test in seen:
                 item.add_marker(pytest.mark.slow)
             seen.add(test)
-    if libraries():
+    if loadable_library_names():
         for item in items:
             if item.get_closest_marker("pure"):
                 item.add_marker(pytest.mark.skip("replaces methods of compiled modules"))

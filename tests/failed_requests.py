@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.failures import REQUEST_FAILED_PREFIX, failure_log_listeners
+from shardkv.failures import REQUEST_BUG_LOG_PREFIX, failure_log_listeners
 
 
 @contextmanager
@@ -29,7 +29,7 @@ def failed_in_logs(folder: Path) -> list[str]:
         f"{log}: {line}"
         for log in logs
         for line in log.read_text(errors="replace").splitlines()
-        if REQUEST_FAILED_PREFIX in line
+        if REQUEST_BUG_LOG_PREFIX in line
     ]
 
 

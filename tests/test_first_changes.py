@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import get_args
 from shardkv.wire import protocol
 assert Path(shardkv.__file__).is_relative_to(Path.cwd())
-assert set(get_args(protocol.Step)) == set(protocol.STEPS), "Step and STEPS differ"
+assert set(get_args(protocol.Step)) == set(protocol.STEP_SPECS), "Step and STEP_SPECS differ"
 """
 
 USE = """
@@ -146,7 +146,7 @@ def test_the_first_changes_work_and_break_nothing(tmp_path: Path) -> None:
     ("right", "wrong", "said"),
     [
         ("Step, 15,", "Step, 3,", "two rows have one code"),
-        ("PrependStep  # a new type", "GetStep  # a new type", "Step and STEPS differ"),
+        ("PrependStep  # a new type", "GetStep  # a new type", "Step and STEP_SPECS differ"),
     ],
 )
 def test_a_first_change_that_does_not_fit_the_table_is_found(right: str, wrong: str, said: str, tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.common.cuts import Link
-from shardkv.tools.legacy.names import with_old_members
+from shardkv.tools.legacy.names import with_old_attributes
 
 __all__ = ["CUT", "PERFECT", "UNRELIABLE", "Conditions", "LinkCount", "Proxy", "open_proxy"]
 
@@ -95,7 +95,7 @@ MAX_IN_FLIGHT_BYTES = 16 << 20
 """The number of bytes in flight on a connection above which the proxy stops reading from it. This slows a fast sender
 down, as a real network would."""
 THROTTLED_CHUNK_BYTES = 4 << 10
-MAX_THROTTLE_LAG_MADE_UP_S = 0.03
+MAX_THROTTLE_CATCH_UP_S = 0.03
 """How much lost time a link with limited bandwidth makes up for if the proxy runs late. Such a link sends chunks of
 `THROTTLED_CHUNK_BYTES`."""
 
@@ -133,7 +133,7 @@ class ProxyLink:
             size, rate = len(data) - done, self.conditions.bytes_per_s
             if rate != float("inf"):
                 size = min(size, THROTTLED_CHUNK_BYTES)
-                self._busy_until = max(self._busy_until, trio.current_time() - MAX_THROTTLE_LAG_MADE_UP_S) + size / rate
+                self._busy_until = max(self._busy_until, trio.current_time() - MAX_THROTTLE_CATCH_UP_S) + size / rate
                 await trio.sleep_until(self._busy_until)
             await self.wait_open()
             await target.send_all(data[done : done + size])
@@ -295,7 +295,7 @@ async def open_proxy(addresses: Mapping[str, str], rng: Random | None = None) ->
         nursery.cancel_scope.cancel()
 
 
-@with_old_members
+@with_old_attributes
 class Proxy:
     """A TCP proxy that injects loss, delays and cuts on the links between named hosts. Create it with `open_proxy`. The
     module's docstring shows how to use it."""

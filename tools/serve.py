@@ -56,7 +56,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
 from shardkv.store.directory import chown_new_paths_like_parent
-from shardkv.systems import end_on_sigint, end_on_sigterm, raise_on_sigint
+from shardkv.systems import end_on_sigint, end_on_sigterm, restore_sigint_handler
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_shard_count_mismatch
 from shardkv.tools.cluster.files.toml_file import SettingsError, permission_warning
 
@@ -149,7 +149,7 @@ class EventWriter:
             stamped = {"time": int(now * 1000), "monotonic": time.monotonic(), "name": self.name, **event}
             line = json.dumps(stamped, default=_json_default, separators=(",", ":"))
         else:
-            line = f"{time.strftime('%H:%M:%S', time.localtime(now))}.{int(now * 1000) % 1000:03} {event_text(event)}"
+            line = f"{time.strftime('%H:%M:%S', time.localtime(now))}.{int(now * 1000) % 1000:03} {format_event_line(event)}"
         return f"{line}\n"
 
     def fail(self, text: str, code: int) -> int:
@@ -166,7 +166,7 @@ def _error_line(text: str) -> str:
     return f"shardkv serve: {text}\n"
 
 
-def event_text(event: dict[str, Any]) -> str:
+def format_event_line(event: dict[str, Any]) -> str:
     """Format `event` as one line of text for people."""
     rest = {key: value for key, value in event.items() if key not in ("event", "text")}
     details = [f"{key} {_format_value(value)}" for key, value in rest.items() if value is not None]
@@ -220,7 +220,7 @@ def _peer_signal_handlers() -> Iterator[None]:
     """
     with ExitStack() as undo:
         if end_on_sigint():
-            undo.callback(raise_on_sigint)
+            undo.callback(restore_sigint_handler)
         try:
             os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
         except OSError:
@@ -260,7 +260,7 @@ def _check_and_serve(
         return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", EXIT_USAGE)
     insecure = INSECURE_WARNING if settings.encrypt is False and not is_loopback(settings.listen[0]) else ""
     warnings = [text for text in (*warnings, insecure) if text]
-    return _serve(
+    return _serve_and_return_exit_code(
         settings,
         report,
         file if isinstance(file, Path) else None,
@@ -274,15 +274,15 @@ def _check_and_serve(
 def _load_settings(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
     """Read the peer's settings from a file or from options, and return them with a list of warnings."""
     if not isinstance(file, Path):
-        from shardkv.tools.cluster.files.peer_options import read_options
+        from shardkv.tools.cluster.files.peer_options import settings_from_options
 
-        return read_options(file, os.environ, os.uname().nodename)
+        return settings_from_options(file, os.environ, os.uname().nodename)
     settings = read_settings(file)
     refuse_shard_count_mismatch(file, settings)
     return settings, [permission_warning(file)]
 
 
-def _serve(
+def _serve_and_return_exit_code(
     settings: PeerSettings,
     report: EventWriter,
     file: Path | None,
@@ -343,7 +343,7 @@ async def _open_and_run_peer(
     from shardkv.peer.rescue import rescuing_after_errors
     from shardkv.peer.rescue_marker import consume_marker
     from shardkv.tools.cluster.files.peer_directory import (
-        is_empty,
+        has_no_peer_data,
         require_database,
         single_process_lock,
         with_disk_incarnation,
@@ -354,7 +354,7 @@ async def _open_and_run_peer(
     #    settings file the operator decides (`--new`, `peer replace`), and without one the peer's group does.
     if file is not None:
         _require_nonempty_data_directory(settings, file)
-    elif is_empty(settings.directory):
+    elif has_no_peer_data(settings.directory):
         from shardkv.tools.cluster.procedures.empty_peer import create_data_when_allowed
 
         if not await create_data_when_allowed(settings, on_event, stop):
@@ -393,17 +393,19 @@ def _require_nonempty_data_directory(settings: PeerSettings, file: Path) -> None
     if not has_data(settings.directory):
         lost = data_lost_text(settings.name, settings.directory, settings.settings_folder)
         first = f"its first start of all needs --new: `{command('shardkv serve --new', file)}`"
-        raise CannotOpen(f"{lost.removeprefix(f'{settings.name}: ')}; {first}")  # `_serve` adds the name
+        raise CannotOpen(
+            f"{lost.removeprefix(f'{settings.name}: ')}; {first}"
+        )  # `_serve_and_return_exit_code` adds the name
 
 
 def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], None]) -> None:
     """Carry out `--new`. Raises `CannotOpen` if the directory has the data of this peer or of another one."""
-    from shardkv.tools.cluster.files.peer_directory import refuse_foreign, refuse_new_peer_with_data
+    from shardkv.tools.cluster.files.peer_directory import refuse_foreign_directory, refuse_new_peer_with_data
 
     with chown_new_paths_like_parent(*reversed(settings.directory.parents)):
         settings.directory.parent.mkdir(parents=True, exist_ok=True)
     refuse_new_peer_with_data(settings)
-    refuse_foreign(settings)
+    refuse_foreign_directory(settings)
     create(settings)
 
 
@@ -457,12 +459,12 @@ async def _run_until_signal(run: RunPeer, settings: PeerSettings, report: EventW
     stop = trio.Event()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_on_signals, signals, stop, nursery.cancel_scope)
+            nursery.start_soon(_stop_then_cancel_on_signals, signals, stop, nursery.cancel_scope)
             await run(settings, on_event=report, stop=stop)
             nursery.cancel_scope.cancel()
 
 
-async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -> None:
+async def _stop_then_cancel_on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -> None:
     async for _ in signals:
         if stop.is_set():
             scope.cancel()

@@ -140,7 +140,7 @@ def caller_proof(token: Token, transcript_bytes: bytes, nonce: bytes) -> bytes:
     return _xor(token.secret, _proof(token.verifier, b"caller", transcript_bytes, nonce))
 
 
-def is_proven(verifier: bytes, transcript_bytes: bytes, nonce: bytes, proof: bytes) -> bool:
+def is_valid_caller_proof(verifier: bytes, transcript_bytes: bytes, nonce: bytes, proof: bytes) -> bool:
     """Return whether `proof` shows that the caller has the token."""
     if len(proof) != TOKEN_BYTES:
         return False

@@ -39,7 +39,7 @@ def address_text(address: Address) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def address_list(given: object) -> tuple[str, ...]:
+def parse_address_list(given: object) -> tuple[str, ...]:
     """Parse and normalize user-supplied addresses: a comma-separated string, or a list of such strings. Spaces around
     an address and a trailing comma are ignored. Raises `ValueError` if an address is invalid or there is none."""
     texts = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.client_connection import ClientConnection, PortCounts
+from shardkv.raftlog.net.client_connection import ClientConnection, PortStats
 from shardkv.raftlog.net.frames import Hello
 from shardkv.raftlog.net.server_limits import ServerLimits
 
@@ -24,7 +24,7 @@ def _client_identity(hello: Hello) -> tuple[bytes, int | None, bytes]:
 class Admission:
     """The limits for the number of clients at one port."""
 
-    def __init__(self, limits: ServerLimits, counts: PortCounts) -> None:
+    def __init__(self, limits: ServerLimits, counts: PortStats) -> None:
         self._limits = limits
         self._counts = counts
         self._refused: dict[bytes, tuple[Hello, Role]] = {}

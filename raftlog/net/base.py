@@ -191,7 +191,7 @@ class RpcClient(Protocol):
         ...
 
 
-def report(what: str, error: BaseException) -> None:
+def log_background_error(what: str, error: BaseException) -> None:
     """Log an error that nobody waits for. Unless the program has set up logging, it goes to standard error."""
     import logging  # slow to load, and hardly ever needed
 
@@ -204,4 +204,4 @@ async def run_reporting_errors(work: Callable[[], Awaitable[None]]) -> None:
     try:
         await work()
     except Exception as error:  # noqa: BLE001  # tidy: one task must not end the others
-        report("a task of a client has failed", error)
+        log_background_error("a task of a client has failed", error)

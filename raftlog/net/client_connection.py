@@ -36,7 +36,7 @@ UNREAD_REPLY_GRACE_BYTES = 512 << 10
 cannot be postponed."""
 
 
-class PortCounts:
+class PortStats:
     """The statistics of a port, for its operator, and the totals over all its client connections."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class PortCounts:
         self.arrival_times.clear()
 
 
-class Quota:
+class TokenQuota:
     """The share of the server that the clients of one token may use, so that other tokens are not starved.
 
     **The rule**: while the server also serves other tokens, one token gets at most half of its time, and has at most
@@ -125,10 +125,10 @@ class ClientConnection:
         role: Role,
         limits: ServerLimits,
         problem_limiter: ProblemRateLimiter,
-        counts: PortCounts,
+        counts: PortStats,
         scope: trio.CancelScope,
         answered: Callable[[ClientConnection, int], None],
-        quota: Quota,
+        quota: TokenQuota,
     ) -> None:
         self.who = who
         self.quota = quota

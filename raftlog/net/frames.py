@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import cbor2
 
 from shardkv.raftlog.codec import (
-    MAX_INT,
+    INT_LIMIT,
     CodecError,
     checked_array,
     decode_message,
@@ -25,7 +25,7 @@ from shardkv.raftlog.codec import (
     dumps_interrupt_safe,
     encode_head,
     encode_message,
-    find_end,
+    find_value_end,
     loads,
     read_head,
     short_repr,
@@ -51,11 +51,11 @@ CALL_ID_LIMIT = 1 << 64
 """All call ids are below this."""
 MAX_ITEM_BYTES = MAX_FRAME_BYTES - 16
 """The longest message, request or reply: it must fit into a frame of its own."""
-BATCH_BYTES = 4 << 20
+BATCH_FRAME_TARGET_BYTES = 4 << 20
 """A batch is cut into frames of about this size at most."""
 SENT_FRAME_TARGET_BYTES = 128 << 10
-"""The target size of the frames that connections send. It is below `BATCH_BYTES` because nothing in a frame can be
-processed until the whole frame has arrived."""
+"""The target size of the frames that connections send. It is below `BATCH_FRAME_TARGET_BYTES` because nothing in a
+frame can be processed until the whole frame has arrived."""
 MAX_BATCH_ITEMS = 4096
 """The most messages, requests or replies in a frame. 8 MiB of the smallest requests would take a second to process."""
 MAX_REQUEST_CBOR_VALUES = 1 << 13
@@ -145,12 +145,12 @@ class Hello:
         address = self.address if len(self.address.encode()) <= MAX_ADDRESS_BYTES else ""
         # The optional fields have fixed places, so the row ends with the last one that is set.
         if self.client:
-            return frame(dumps([*row, address, self.signs, self.client]))
+            return encode_frame(dumps([*row, address, self.signs, self.client]))
         if self.signs:
-            return frame(dumps([*row, address, True]))
+            return encode_frame(dumps([*row, address, True]))
         if address:
-            return frame(dumps([*row, address]))
-        return frame(dumps(row))
+            return encode_frame(dumps([*row, address]))
+        return encode_frame(dumps(row))
 
 
 def decode_hello(body: bytes) -> Hello:
@@ -162,7 +162,7 @@ def decode_hello(body: bytes) -> Hello:
     kind, cluster, gid, sender, incarnation, to, token, nonce = _known_fields(row, 10)
     level = row[10] if row[10:] else FIRST_LEVEL  # a program from before feature levels sends none
     numbers = (kind, 0 if gid is None else gid, sender, incarnation, to, level)  # a client need not name a group
-    are_numbers_valid = all(type(number) is int and 0 <= number < MAX_INT for number in numbers)
+    are_numbers_valid = all(type(number) is int and 0 <= number < INT_LIMIT for number in numbers)
     are_bytes_valid = all(type(value) is bytes for value in (cluster, token, nonce))
     if not (are_numbers_valid and are_bytes_valid):
         raise FrameError("no handshake: a field has the wrong type or range")
@@ -221,8 +221,8 @@ class Welcome:
         version = 0 if self.answer is HandshakeStatus.WRONG_PROTOCOL else protocol
         row = [MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]
         if self.signs:
-            return frame(dumps([*row, list(self.limits), True]))
-        return frame(dumps(row if self.limits == DEFAULT_FRAME_LIMITS else [*row, list(self.limits)]))
+            return encode_frame(dumps([*row, list(self.limits), True]))
+        return encode_frame(dumps(row if self.limits == DEFAULT_FRAME_LIMITS else [*row, list(self.limits)]))
 
 
 _FIRST_RELEASE_WELCOME_FIELDS = 4
@@ -271,7 +271,7 @@ def _known_fields(row: list[Any], length: int) -> list[Any]:
     return row[2:length]
 
 
-def frame(body: bytes) -> bytes:
+def encode_frame(body: bytes) -> bytes:
     """Return the body with its length in front."""
     if len(body) > MAX_FRAME_BYTES:
         raise FrameError(f"a frame of {len(body)} bytes; at most {MAX_FRAME_BYTES}")
@@ -340,7 +340,7 @@ def encode_message_bytes(message: Message) -> bytes:
 
 
 def encode_batch(
-    encoded: Sequence[bytes], limits: FrameLimits = DEFAULT_FRAME_LIMITS, most_bytes: int = BATCH_BYTES
+    encoded: Sequence[bytes], limits: FrameLimits = DEFAULT_FRAME_LIMITS, most_bytes: int = BATCH_FRAME_TARGET_BYTES
 ) -> list[bytes]:
     """Pack the `encoded` messages, requests or replies into frames, in order. No item may exceed
     `limits.item_bytes`."""
@@ -370,11 +370,11 @@ def _batch_frame(batch: list[bytes], size: int) -> bytes:
 
 def _decode_items(body: bytes) -> list[Any]:
     items = checked_array(loads(body))
-    _check_count(len(items))
+    _check_item_count(len(items))
     return items
 
 
-def _check_count(items: int, most: int = MAX_BATCH_ITEMS) -> None:
+def _check_item_count(items: int, most: int = MAX_BATCH_ITEMS) -> None:
     if items > most:
         raise FrameError(f"a frame of {items} items; at most {most}")
 
@@ -447,7 +447,7 @@ def split_into_smaller_frames(
     major, left, at = read_head(body, 0)
     if major != 4:
         raise CodecError("no requests: not an array")
-    _check_count(left, most)
+    _check_item_count(left, most)
     if len(body) <= part_bytes and left <= part_requests:
         yield body
         return
@@ -455,7 +455,7 @@ def split_into_smaller_frames(
     while left:
         first, taken = at, 0
         while taken < min(left, part_requests) and at - first < part_bytes:
-            at = find_end(body, at, MAX_REQUEST_CBOR_VALUES)
+            at = find_value_end(body, at, MAX_REQUEST_CBOR_VALUES)
             taken += 1
         left -= taken
         yield body if taken == whole else b"".join((encode_head(4, taken), body[first:at]))

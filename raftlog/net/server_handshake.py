@@ -9,9 +9,16 @@ from socket import MSG_PEEK
 
 import trio
 
-from shardkv.raftlog.net.access import NONCE_BYTES, AcceptedTokens, Role, is_proven, server_proof, transcript
+from shardkv.raftlog.net.access import (
+    NONCE_BYTES,
+    AcceptedTokens,
+    Role,
+    is_valid_caller_proof,
+    server_proof,
+    transcript,
+)
 from shardkv.raftlog.net.client_connection import (
-    PortCounts,
+    PortStats,
 )
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
@@ -33,7 +40,7 @@ from shardkv.raftlog.net.tls import (
     Certificate,
     Stream,
     TlsStream,
-    is_same_machine,
+    is_loopback_connection,
     token_id_from_sni,
 )
 
@@ -49,7 +56,7 @@ async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, ve
     challenge = Welcome(HandshakeStatus.PROVE, nonce=nonce, proof=server_proof(verifier, transcript_bytes, nonce))
     await stream.send_all(challenge.encode())
     proof = await _next_frame(stream, deframer)
-    return None if proof is None else is_proven(verifier, transcript_bytes, nonce, proof)
+    return None if proof is None else is_valid_caller_proof(verifier, transcript_bytes, nonce, proof)
 
 
 async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
@@ -73,7 +80,7 @@ class ServerHandshake:
     certificate: Certificate | None
     encrypt: bool | None
     limits: ServerLimits
-    counts: PortCounts
+    counts: PortStats
     problem_limiter: ProblemRateLimiter
     answer: Callable[[Hello, Role], tuple[HandshakeStatus, str]]
 
@@ -88,7 +95,7 @@ class ServerHandshake:
                 Welcome(HandshakeStatus.DENIED, "this cluster wants TLS: put `tls:` before the token").encode()
             )
             raise FrameError("it does not use TLS")
-        if self.encrypt is None and not is_same_machine(raw):
+        if self.encrypt is None and not is_loopback_connection(raw):
             await raw.send_all(Welcome(HandshakeStatus.REFUSED, "this cluster wants TLS from other machines").encode())
             raise FrameError("it is on another machine and does not use TLS")
         return raw

@@ -57,7 +57,7 @@ from shardkv.raftlog.net.tcp_link import (
 )
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
 from shardkv.raftlog.window import note_slow_link_wait
-from shardkv.store.process_local import ProcessLocal, notice_fork
+from shardkv.store.process_local import ProcessLocal, reset_if_forked
 
 MAX_CONCURRENT_DIALS = 16
 """The maximum number of concurrent dials to one address by all clients in one event loop. Hundreds of TLS handshakes
@@ -451,7 +451,7 @@ class TcpRpcClient:
         return await self._reply(connection, number, call, timeout_s)
 
     def _connection_to(self, address: str, gid: int | None) -> _Connection:
-        notice_fork()
+        reset_if_forked()
         connection = self._connections.get((address, gid))
         if connection is not None and connection.forked:
             connection.scope.cancel()

@@ -25,7 +25,7 @@ from shardkv.raftlog.net.frames import (
     Welcome,
     decode_welcome,
     encode_batch,
-    frame,
+    encode_frame,
 )
 from shardkv.raftlog.net.resolver import connect_to_any
 from shardkv.raftlog.net.tls import Stream, TlsStream, encrypt_if_wanted
@@ -109,7 +109,7 @@ def link_delay_s(address: Address | str, *, inbound: bool = False) -> float:
     )
 
 
-def is_cut(address: Address | str) -> bool:
+def is_link_cut(address: Address | str) -> bool:
     """Return whether the link between this process and that address is cut now, in at least one direction."""
     return inf in (link_delay_s(address), link_delay_s(address, inbound=True))
 
@@ -199,7 +199,7 @@ class ClientHandshake:
         if welcome.answer is HandshakeStatus.PROVE and self._token is not None and len(welcome.nonce) == NONCE_BYTES:
             wanted = server_proof(self._token.verifier, self._transcript, welcome.nonce)
             if hmac.compare_digest(wanted, welcome.proof):
-                return frame(caller_proof(self._token, self._transcript, welcome.nonce))
+                return encode_frame(caller_proof(self._token, self._transcript, welcome.nonce))
         elif welcome.answer is not HandshakeStatus.PROVE and (
             self._token is None or welcome.answer is not HandshakeStatus.WELCOME
         ):

@@ -30,9 +30,9 @@ from shardkv.raftlog.net.client_connection import (
     LARGE_BACKLOG_BYTES,
     TOKEN_PAUSE_AFTER_CLIENT_FAULT_S,
     ClientConnection,
-    PortCounts,
-    Quota,
+    PortStats,
     TcpRequest,
+    TokenQuota,
 )
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
@@ -159,7 +159,7 @@ class TcpServer:
         connection. If it is None, `serve` raises the exception."""
         self.clients = 0
         self.connections = 0
-        self.counts = PortCounts()
+        self.counts = PortStats()
         self._cluster = cluster
         self._gid = gid
         self._me = me
@@ -184,7 +184,7 @@ class TcpServer:
         self._arriving: dict[ClientConnection, int] = {}
         self._pass = _LoopPassBudget()
         self._next_working_keepalive_at = 0.0
-        self._quotas: dict[bytes, Quota] = {}
+        self._quotas: dict[bytes, TokenQuota] = {}
         self._last_served: bytes | None = None
         self._others_until = 0.0
 
@@ -479,7 +479,7 @@ class TcpServer:
                     self.counts,
                     nursery.cancel_scope,
                     self._note_answered,
-                    self._quotas.setdefault(hello.token, Quota(self._limits)),
+                    self._quotas.setdefault(hello.token, TokenQuota(self._limits)),
                 )
                 self._open[client] = None
                 self._without_clients.unpark_all()

@@ -41,7 +41,7 @@ LOOP_WATCHES_IDLE_SOCKET_AFTER_S = 1.0
 """How long direct calls must have paused before the loop resumes watching a connection that it does not hold."""
 CONNECTION_CLOSED_MESSAGE = "the connection was closed"
 
-Peer = tuple[str, int | None]
+AddressAndGid = tuple[str, int | None]
 """A server's address and its gid."""
 
 
@@ -51,7 +51,7 @@ class BorrowedConnectionCall:
 
     __slots__ = ("answered", "began", "body", "number", "peer", "request", "sent", "shared", "until", "wait_s")
 
-    def __init__(self, rpc: SharedRpcClient, peer: Peer) -> None:
+    def __init__(self, rpc: SharedRpcClient, peer: AddressAndGid) -> None:
         self.peer = peer
         self.shared: SharedConnection | None = None
         self.number = next(rpc._numbers)
@@ -291,7 +291,7 @@ class SharedRpcClient(TcpRpcClient):
     """A `TcpRpcClient` that lends its connections to other threads. It dials an additional connection after a caller
     has found none free."""
 
-    shared_connections: dict[Peer, tuple[SharedConnection, ...]]
+    shared_connections: dict[AddressAndGid, tuple[SharedConnection, ...]]
     """The open connections to each peer, oldest first."""
     now: Callable[[], float]
     """A function that reads the loop's clock from any thread."""
@@ -303,19 +303,19 @@ class SharedRpcClient(TcpRpcClient):
 
     async def __aenter__(self) -> TcpRpcClient:
         self.shared_connections, self.copies, self.now = {}, set(), trio.lowlevel.current_clock().current_time
-        self._ids: dict[Peer, bytes] = {}
-        self._missed: set[Peer] = set()
-        self._full_until: dict[Peer, float] = {}
+        self._ids: dict[AddressAndGid, bytes] = {}
+        self._missed: set[AddressAndGid] = set()
+        self._full_until: dict[AddressAndGid, float] = {}
         return await super().__aenter__()
 
     # --- for any thread ----------------------------------------------------------------------------------------------
 
-    def may_lend(self, peer: Peer) -> bool:
+    def may_lend(self, peer: AddressAndGid) -> bool:
         """Return whether connections to `peer` may be lent, which is false for `LENDING_PAUSE_WHEN_FULL_S` after a
         further one could not be opened."""
         return peer not in self._full_until or self._full_until[peer] < self.now()
 
-    def find_free_connection(self, peer: Peer) -> SharedConnection | None:
+    def find_free_connection(self, peer: AddressAndGid) -> SharedConnection | None:
         """Return a free connection to `peer` that the caller may try to `take`, or None if there is none to lend."""
         if (shared_connections := self.shared_connections.get(peer)) and self.may_lend(peer):
             for shared in shared_connections[:MAX_LENT_CONNECTIONS]:

@@ -44,7 +44,7 @@ from shardkv.raftlog.net.tcp_link import (
     Outbox,
     ProblemRateLimiter,
     dial,
-    is_cut,
+    is_link_cut,
     link_delay_s,
 )
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
@@ -270,7 +270,7 @@ class TcpTransport:
             self._problem_limiter(f"peer {peer} at {where} is dialled again: {KEEPALIVE_TIMEOUT_ERROR_TEXT}")
             is_silent, link.redials = True, 0  # the peer may be alive, so this is no reason for a fast fail-over
             nursery.cancel_scope.cancel()
-        return not is_silent and not is_cut(link.address)
+        return not is_silent and not is_link_cut(link.address)
 
     async def _read_keepalives(self, peer: int, link: _PeerLink, stream: Stream, scope: trio.CancelScope) -> None:
         """Read the peer's keepalives from `stream`. Cancel `scope` when the peer closes the connection, or sends

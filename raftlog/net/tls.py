@@ -40,7 +40,7 @@ READ_BYTES = 64 << 10
 CERTIFICATE_RELOAD_RETRY_S = 5.0
 """Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
 _MAX_PEM_FILE_BYTES = 4 << 20
-_INDENTED_PEM_HEADER = re.compile(r"^[ \t]+-----BEGIN ", re.MULTILINE)
+_INDENTED_PEM_HEADER_PATTERN = re.compile(r"^[ \t]+-----BEGIN ", re.MULTILINE)
 _KEY_MISMATCH_REASONS = (
     "KEY_VALUES_MISMATCH",
     "KEY_TYPE_MISMATCH",
@@ -235,7 +235,7 @@ class Certificate:
         caller = served.caller
         if self.problem:  # the old certificate stays, but callers take a new authority at once
             with suppress(ValueError):
-                caller = caller_context(self._ca)
+                caller = caller_tls_context(self._ca)
         try:
             # Only a handshake can tell: what has expired may be an old authority that nobody needs.
             if self.problem or served.expires_s <= time.time():
@@ -253,7 +253,7 @@ class Certificate:
 
 def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedCertificate:
     chain = _client_context_for_ca(cert)  # only to count and list its certificates
-    _pem_text(key or cert)  # the errors of OpenSSL do not name the file
+    _read_and_check_pem(key or cert)  # the errors of OpenSSL do not name the file
     context = _new_context(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # they would be written between our own bytes
     try:
@@ -267,9 +267,9 @@ def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedC
         raise ValueError(
             f"{cert} is not accepted: {_rejection_reason(error)}{_skipped_pem_block_hint(cert, ca)}"
         ) from error
-    ends = [(_expires_s(one), cert.name) for one in (own, *chain.get_ca_certs(binary_form=True))]
+    ends = [(_expiry_unix_s(one), cert.name) for one in (own, *chain.get_ca_certs(binary_form=True))]
     if ca is not None:
-        ends += [(_expires_s(one), ca.name) for one in caller.get_ca_certs(binary_form=True)]
+        ends += [(_expiry_unix_s(one), ca.name) for one in caller.get_ca_certs(binary_form=True)]
     return _LoadedCertificate(context, sha256(own).digest(), *min(ends), caller)
 
 
@@ -292,8 +292,8 @@ def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError)
 def _skipped_pem_block_hint(*paths: Path | None) -> str:
     """Return a hint for an error, if one of these files has a block that OpenSSL does not see."""
     for path in filter(None, paths):
-        text = _pem_text(path)
-        if found := _INDENTED_PEM_HEADER.search(text):
+        text = _read_and_check_pem(path)
+        if found := _INDENTED_PEM_HEADER_PATTERN.search(text):
             line = text.count("\n", 0, found.start()) + 1
             return f"; line {line} of {path.name} is indented, so OpenSSL skips its block"
     return ""
@@ -310,7 +310,7 @@ def _rejection_reason(error: ssl.SSLError) -> str:
     )
 
 
-def _pem_text(path: Path) -> str:
+def _read_and_check_pem(path: Path) -> str:
     """Read a file only to diagnose it; OpenSSL opens and interprets it by itself. Raises `ValueError` and `OSError`."""
     if path.is_fifo():  # it can be read only once
         return ""
@@ -327,7 +327,7 @@ def _pem_text(path: Path) -> str:
     return text
 
 
-def _expires_s(certificate: bytes) -> int:
+def _expiry_unix_s(certificate: bytes) -> int:
     """Return when a certificate expires, in unix seconds (RFC 5280, section 4.1). The `ssl` module reveals this only
     after a handshake."""
     try:
@@ -377,7 +377,7 @@ def _client_context_for_ca(ca: Path | None) -> ssl.SSLContext:
         return context
     # Trust begins at `ca`, even if another authority has signed it. Whatever else that one has signed is not accepted.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    _pem_text(ca)
+    _read_and_check_pem(ca)
     try:
         context.load_verify_locations(ca)
     except ssl.SSLError as error:
@@ -395,7 +395,7 @@ def _reloading_ca_context(ca: Path | None) -> _ReloadingFiles[ssl.SSLContext]:
     return _ReloadingFiles([] if ca is None else [ca], partial(_client_context_for_ca, ca))
 
 
-def caller_context(ca: Path | None) -> ssl.SSLContext:
+def caller_tls_context(ca: Path | None) -> ssl.SSLContext:
     """Return the context for callers that accept only certificates of the authorities in this file, or with None any
     certificate. Raises `ValueError` if the file cannot be used, unless an earlier version of it was loaded: that one
     then stays in use."""
@@ -414,7 +414,7 @@ def token_id_from_sni(first_bytes: bytes) -> bytes:
     return bytes.fromhex(found[1].decode()) if found else b""
 
 
-def is_same_machine(stream: trio.SocketStream) -> bool:
+def is_loopback_connection(stream: trio.SocketStream) -> bool:
     """Return whether the other side has a loopback address. A connection to another address of this machine does not
     count."""
     address = ip_address(stream.socket.getpeername()[0].partition("%")[0])
@@ -426,11 +426,11 @@ def is_same_machine(stream: trio.SocketStream) -> bool:
 async def encrypt_if_wanted(raw: trio.SocketStream, token: Token | None) -> Stream:
     """Encrypt a connection that this process made, if `Token.encrypt` says so. Raises `OSError`."""
     encrypt, ca = (None, None) if token is None else (token.encrypt, token.ca)
-    if encrypt is False or (encrypt is None and is_same_machine(raw)):
+    if encrypt is False or (encrypt is None and is_loopback_connection(raw)):
         return raw
     name = None if token is None else sni_name_for_token(token_id(token.verifier))
     try:
-        stream = TlsStream(raw, caller_context(ca), name=name)
+        stream = TlsStream(raw, caller_tls_context(ca), name=name)
     except ValueError as error:
         raise WrongCertificate(str(error)) from error
     await stream.shake_hands()

@@ -321,9 +321,9 @@ class Client(ClientCore):
         lasts_ms = ttl_ms(ttl)
         if type(values) is not dict and hasattr(values, "items"):  # it may be no mapping, such as a Series of pandas
             values = dict(values.items())
-        puts = many.Puts(list(values), [*map(key_bytes, values)], [*map(value_bytes, values.values())])
+        puts = many.PutColumns(list(values), [*map(key_bytes, values)], [*map(value_bytes, values.values())])
         found = await many.put_many(self, puts, lasts_ms, self._deadline(deadline_s))
-        many.report_failures("put_many", found, check=check)
+        many.raise_or_log_failed_keys("put_many", found, check=check)
         return found
 
     async def delete_many(
@@ -336,7 +336,7 @@ class Client(ClientCore):
         wanted = {key: key_bytes(key) for key in keys}
         done = await many.write_many(self, dict.fromkeys(wanted.values(), b""), DeleteStep, self._deadline(deadline_s))
         found = {key: done[raw] for key, raw in wanted.items()}
-        many.report_failures("delete_many", found, check=check)
+        many.raise_or_log_failed_keys("delete_many", found, check=check)
         return found
 
     def scan(

@@ -16,7 +16,7 @@ from math import inf
 from typing import Any
 
 from shardkv.client.drivers import MAX_CALLS_PER_CONNECTION, MAX_SOCKET_READS_AFTER_TIMEOUT, Call
-from shardkv.raftlog.net.tcp_shared import BorrowedConnectionCall, Peer, SharedConnection, SharedRpcClient
+from shardkv.raftlog.net.tcp_shared import AddressAndGid, BorrowedConnectionCall, SharedConnection, SharedRpcClient
 
 
 class AsyncioDriver:
@@ -32,7 +32,7 @@ class AsyncioDriver:
         self.now = rpc.now
         self._loop = asyncio.get_running_loop()
         self._can_watch = True
-        self._held: dict[Peer, SharedConnection] = {}
+        self._held: dict[AddressAndGid, SharedConnection] = {}
         self._copies: dict[SharedConnection, tuple[socket.socket, int]] = {}
         """Duplicates of the sockets that the event loop watches. Another thread may close the original, whose
         descriptor could then be reused. Each duplicate is stored with its descriptor number, because a fork detaches
@@ -83,7 +83,7 @@ class AsyncioDriver:
         calls, self._queue = self._queue, []
         has_write, self._has_write = self._has_write, False
         now = self.now()  # the wait for a reply begins here: the loop may have been blocked since the call was made
-        by_peer: dict[Peer, list[_AsyncioCall]] = {}
+        by_peer: dict[AddressAndGid, list[_AsyncioCall]] = {}
         for call in calls:
             if call.until <= now:  # past its deadline, so it is not sent
                 self._wake((call,))
@@ -114,7 +114,7 @@ class AsyncioDriver:
                 self._return_connection(shared)
                 self._wake(peer_calls)
 
-    def _borrow_connection(self, peer: Peer) -> SharedConnection | None:
+    def _borrow_connection(self, peer: AddressAndGid) -> SharedConnection | None:
         shared = self._rpc.find_free_connection(peer)
         if shared is None or not shared.take(self):
             return None

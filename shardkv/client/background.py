@@ -19,7 +19,7 @@ import trio
 
 from shardkv.client.loop import PROCESS_EXITING_MESSAGE, LoopInbox, SimulatedLoopInbox, loop
 from shardkv.errors import Maybe, flatten_exception_group
-from shardkv.raftlog.net.base import report
+from shardkv.raftlog.net.base import log_background_error
 from shardkv.store.process_local import ProcessLocal
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ _Waiter: TypeAlias = "_OutcomeQueue | asyncio.Future[Any]"
 _Work = Callable[[], Awaitable[Any]]
 
 
-class Runner(Protocol):
+class ClientLoopRunner(Protocol):
     """A function that runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio
     or in a thread."""
 
@@ -41,11 +41,11 @@ class Runner(Protocol):
 
 
 def run_in_current_loop(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
-    """Run `work` directly, as the `Runner` of callers that are in the client's loop."""
+    """Run `work` directly, as the `ClientLoopRunner` of callers that are in the client's loop."""
     return work()
 
 
-async def resume_sent_call(run: Runner, work: Callable[[], Awaitable[T]]) -> T:
+async def resume_sent_call(run: ClientLoopRunner, work: Callable[[], Awaitable[T]]) -> T:
     """Finish a call whose request was already sent, by running `work` with `run`.
 
     If the client is closed before `work` starts, raises `Maybe` instead of `RuntimeError`.
@@ -138,7 +138,7 @@ class BackgroundCallRunner:
                 await closed
 
     async def run_from_asyncio(self, work: Callable[[], Awaitable[T]], /) -> T:
-        """Run `work` in the loop, as the `Runner` of a client on asyncio.
+        """Run `work` in the loop, as the `ClientLoopRunner` of a client on asyncio.
 
         If the caller is cancelled, the work is cancelled too, but the caller does not wait for its end."""
         import asyncio
@@ -157,8 +157,8 @@ class BackgroundCallRunner:
             raise
 
     async def run_blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
-        """Run `work` in the loop, as the `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the
-        work."""
+        """Run `work` in the loop, as the `ClientLoopRunner` of a client in a thread. It blocks the thread. Ctrl-C
+        cancels the work."""
         self._check_process()
         if loop.is_loop_thread():
             raise RuntimeError("a finalizer or a log handler cannot wait for a call in the thread of shardkv")
@@ -230,7 +230,7 @@ class BackgroundCallRunner:
         except BaseException as error:  # noqa: BLE001  # tidy: the opener or the next caller gets it
             if self._nursery is not None:
                 self._failure = error
-                report("a client has failed, and is closed", error)
+                log_background_error("a client has failed, and is closed", error)
             while self._early:
                 _deliver_outcome(self._early.pop()[1], None, flatten_exception_group(error)[0])
         finally:

@@ -23,7 +23,7 @@ RowsByKey = Mapping[bytes, Versioned | None]
 """The value and the version of some keys; None for a missing one."""
 
 
-def _steps_of(command: Transact) -> tuple[Step, ...]:
+def _equivalent_steps(command: Transact) -> tuple[Step, ...]:
     """Return a list of steps equivalent to `command`. If it has checks, that is the command itself as one nested
     step."""
     return (command,) if command.checks else command.steps
@@ -34,7 +34,7 @@ def compared_keys(command: KeyCommand) -> list[bytes]:
     the checked transaction has nested ones."""
     if not isinstance(command, Transact):
         return []
-    first = next((step for step in _steps_of(command) if not isinstance(step, GetStep)), None)
+    first = next((step for step in _equivalent_steps(command) if not isinstance(step, GetStep)), None)
     if not isinstance(first, Transact) or any(isinstance(one, Transact) for one in (*first.steps, *first.otherwise)):
         return []
     return sorted({check.key for check in first.checks if check.value is not None})
@@ -54,7 +54,7 @@ def _with_version_checks(command: Transact, found: RowsByKey) -> Transact:
             return check._replace(value=None)
         return Check(check.key, 0, b"")  # no key is missing and has a value
 
-    steps = list(_steps_of(command))
+    steps = list(_equivalent_steps(command))
     at, first = next((at, step) for at, step in enumerate(steps) if isinstance(step, Transact))
     steps[at] = first._replace(checks=tuple(map(decided, first.checks)))
     return Transact(tuple(Check(key, 0 if row is None else row.version) for key, row in found.items()), tuple(steps))

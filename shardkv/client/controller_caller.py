@@ -41,7 +41,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, RpcClient, WrongServer
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import code_in, controllers_in, decode_reply, leader_in, reply_array
+from shardkv.wire.replies import code_in, controllers_in, decode_reply, decode_reply_array, leader_in
 
 ADDRESSES_STALE_AFTER_S = 60.0
 """The age at which the controllers' addresses are stale, so that the next call asks for them again. After `choose`,
@@ -211,7 +211,7 @@ class ControllerCaller(GroupCaller):
         if self._confirms_addresses(self._confirmed, self.addresses):
             with trio.move_on_after(ASK_LEADER_ALONE_TIMEOUT_S), suppress(CallFailed, CodecError):
                 body = await self.rpc.call(self.likely_leader, method, args, gid=0, timeout_s=ASK_ALL_TIMEOUT_S)
-                if reply_array(body) == self._confirmed:
+                if decode_reply_array(body) == self._confirmed:
                     self._told_at = trio.current_time()
                     return self._confirmed
         self._confirmed = None
@@ -234,7 +234,7 @@ class ControllerCaller(GroupCaller):
 
     async def refresh_routing(self, wait_s: float = ASK_ALL_TIMEOUT_S) -> Routing | None:
         """Fetch the configuration with `ask_all`, and then find out where the controllers are now."""
-        reply = await self.ask_all(QUERY_METHOD, [None], lambda reply: _routing_in(reply).age, wait_s)
+        reply = await self.ask_all(QUERY_METHOD, [None], lambda reply: _decode_query_routing(reply).age, wait_s)
         # No controller of the file has ever answered, and no search was made yet: the file may be out of date.
         if self._is_unsure and not (self._turns or self._epochs):
             with trio.move_on_after(wait_s):  # wait for all: the fastest peer may name old controllers
@@ -245,7 +245,7 @@ class ControllerCaller(GroupCaller):
         else:
             self._ask([(0, self.likely_leader)], replace=True)
         self.in_doubt = False
-        return None if reply is None else _routing_in(reply)
+        return None if reply is None else _decode_query_routing(reply)
 
     async def refresh_via_group(self, group: GroupCaller | None) -> Routing | None:
         """Like `refresh_routing`, but first ask this group for the controllers: old ones do not know the addresses of
@@ -263,7 +263,7 @@ class ControllerCaller(GroupCaller):
         if code_in(body) is not Code.OK:
             raise Refused(f"the controllers refused a query: {body!r:.100}")
         try:
-            return _routing_in(body)
+            return _decode_query_routing(body)
         except CodecError as error:
             raise Refused(f"the controllers replied in another format: {error}") from error
 
@@ -349,7 +349,7 @@ class ControllerCaller(GroupCaller):
         # A call without a group needs a new connection.
         timeout_s = 2 * ASK_ALL_TIMEOUT_S if gid is None else ATTEMPT_TIMEOUT_S
         try:
-            body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
+            body = decode_reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
             # A peer with an empty directory answers NOT_LEADER for its group, but names the controllers in a call
             # without a group. It has no stored addresses, so its own replace none.
             if gid is not None and code_in(body) is Code.NOT_LEADER:
@@ -371,7 +371,7 @@ class ControllerCaller(GroupCaller):
         self._told_at = trio.current_time()
 
 
-def _routing_in(reply: list[Any]) -> Routing:
+def _decode_query_routing(reply: list[Any]) -> Routing:
     return decode_routing_reply(decode_reply(reply, QUERY_REPLY_FIELDS))
 
 
@@ -404,7 +404,7 @@ class _BroadcastQuery:
     async def _ask(self, nursery: trio.Nursery, address: str) -> None:
         named: Sequence[str | None] = ()
         try:
-            body = reply_array(
+            body = decode_reply_array(
                 await self._rpc.call(address, self._method, self._args, gid=0, timeout_s=2 * ASK_ALL_TIMEOUT_S)
             )
             if code_in(body) is Code.OK:

@@ -21,19 +21,19 @@ from typing import (
 
 import trio
 
-from shardkv.client.background import Runner
+from shardkv.client.background import ClientLoopRunner
 from shardkv.client.first_attempt import ReadRequest, WriteRequest
 from shardkv.client.group_caller import StartedAttempt, error_after_lost_reply
-from shardkv.client.in_flight import MAX_BYTES_IN_FLIGHT, InFlightBytes, call_each
+from shardkv.client.in_flight import MAX_BYTES_IN_FLIGHT, InFlightByteLimiter, call_each_concurrently
 from shardkv.client.router import (
     GroupFinder,
     Router,
 )
 from shardkv.client.runtime import Runtime
-from shardkv.client.scan import decode_scan_page, page_args
+from shardkv.client.scan import decode_scan_page, scan_request_args
 from shardkv.client.session import ClientSession, ShardSession, Write, decode_get_reply, encoded, result_of
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.wire.arguments import deadline_seconds
+from shardkv.wire.arguments import checked_deadline_s
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Check, Delete, KeyCommand, Method, Put, Transact
 from shardkv.wire.replies import (
@@ -63,22 +63,24 @@ class ClientCore:
     def __init__(self, router: Router, *, sessions: bool, resend: bool) -> None:
         self._router = router
         self._runtime = Runtime()
-        self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(MAX_BYTES_IN_FLIGHT))
+        self._in_flight: defaultdict[int, InFlightByteLimiter] = defaultdict(
+            lambda: InFlightByteLimiter(MAX_BYTES_IN_FLIGHT)
+        )
         self._session = ClientSession(router.rng) if sessions else None
         self._resend = resend
         self._is_urgent = False
 
     def _deadline(self, given: Any) -> float | None:
         limit = self.deadline_s if given is _USE_CLIENT_DEADLINE else given
-        return limit if type(limit) is float else deadline_seconds(limit)
+        return limit if type(limit) is float else checked_deadline_s(limit)
 
     def _sessions_with_values(self) -> list[tuple[ShardSession, bytes]]:
         return [] if self._session is None else self._session.sessions_with_retained_replies()
 
     # --- where the caller is -----------------------------------------------------------------------------------------
 
-    def _write_runner(self, deadline_s: Any, keys: Collection[bytes], *, is_bulk: bool = False) -> Runner:
-        """Return the `Runner` for work that writes. See `WriteOrder.run`."""
+    def _write_runner(self, deadline_s: Any, keys: Collection[bytes], *, is_bulk: bool = False) -> ClientLoopRunner:
+        """Return the `ClientLoopRunner` for work that writes. See `WriteOrder.run`."""
         order = self._runtime.order
         return self._runtime.run if order is None else partial(order.run, self._deadline(deadline_s), keys, is_bulk)
 
@@ -248,7 +250,7 @@ class ClientCore:
             return self._send(nothing, encoded(nothing), partial(outcome_of, nothing), None, session=session)
 
         with trio.move_on_after(CLOSE_CLEANUP_TIMEOUT_S):
-            await call_each(self._sessions_with_values(), release)
+            await call_each_concurrently(self._sessions_with_values(), release)
 
     async def _shards(self, deadline_s: Any = _USE_CLIENT_DEADLINE) -> int:
         """Return the number of shards. Raises `Unavailable` if the controllers do not reply before the deadline."""
@@ -266,7 +268,9 @@ class ClientCore:
 
         async def read() -> Page:
             began = trio.current_time()
-            reply = await self._read(Method.SCAN, page_args(shard, start, stop, limit, in_flight), shard, seconds)
+            reply = await self._read(
+                Method.SCAN, scan_request_args(shard, start, stop, limit, in_flight), shard, seconds
+            )
             return decode_scan_page(reply, in_flight, trio.current_time() - began)
 
         return await in_flight.use(None, read, seconds)

@@ -16,7 +16,7 @@ import trio
 from shardkv.raftlog.net.base import CallFailed, ReplyPending
 from shardkv.raftlog.net.frames import encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection
-from shardkv.raftlog.net.tcp_shared import BorrowedConnectionCall, Peer, SharedConnection, SharedRpcClient
+from shardkv.raftlog.net.tcp_shared import AddressAndGid, BorrowedConnectionCall, SharedConnection, SharedRpcClient
 
 MAX_CALLS_PER_CONNECTION = 512
 """The number of calls on one connection from which a driver adds no more. A batch is checked before any of it is sent,
@@ -158,7 +158,7 @@ class ThreadDriver:
     def send_and_wait(self, calls: Sequence[_ThreadCall], has_write: bool) -> Awaitable[object]:
         """See `Driver.send_and_wait`. It blocks the thread. The first call to a peer is the holder of the
         connection."""
-        by_peer: dict[Peer, list[_ThreadCall]] = {}
+        by_peer: dict[AddressAndGid, list[_ThreadCall]] = {}
         for call in calls:
             by_peer.setdefault(call.peer, []).append(call)
         for some in by_peer.values():

@@ -8,8 +8,8 @@ from functools import partial
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, call_each
-from shardkv.client.scan import Scan, _MergeState, decode_scan_page, page_args
+from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, call_each_concurrently
+from shardkv.client.scan import Scan, _MergeState, decode_scan_page, scan_request_args
 from shardkv.client.session import decode_read_reply
 from shardkv.errors import KvError, NoKey
 from shardkv.raftlog.codec import checked_array
@@ -44,7 +44,9 @@ class ExpiryScan(Scan):
 
         async def read() -> Page | None:
             began, asked_ms = trio.current_time(), self._wall_ms()
-            reply = await self._read(Method.SCAN, [*page_args(shard, start, self._stop, most, in_flight), True], shard)
+            reply = await self._read(
+                Method.SCAN, [*scan_request_args(shard, start, self._stop, most, in_flight), True], shard
+            )
             if reply.code is Code.BAD_REQUEST:
                 return None
             times = decode_read_reply(reply, partial(_pop_expiry_times, asked_ms, self._wall_ms()))
@@ -66,7 +68,9 @@ class ExpiryScan(Scan):
         rows = []
         # So that an unreachable group costs one deadline.
         for first in range(0, len(page.rows), MAX_REQUESTS_IN_FLIGHT):
-            for found in (await call_each(page.rows[first : first + MAX_REQUESTS_IN_FLIGHT], ask)).values():
+            for found in (
+                await call_each_concurrently(page.rows[first : first + MAX_REQUESTS_IN_FLIGHT], ask)
+            ).values():
                 if not isinstance(found, KvError):
                     rows.append(found)
                 elif not isinstance(found, NoKey):

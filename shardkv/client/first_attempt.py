@@ -6,8 +6,8 @@ begun. So there is one place that follows leaders and shards and sends a request
 `session`.
 
 **The rule**: the caller may be in another thread than the loop. It reads what the loop knows, and changes only
-estimates, and its own slots in a session and in `InFlightBytes`. Nobody waits for those slots, because the caller may
-be paused.
+estimates, and its own slots in a session and in `InFlightByteLimiter`. Nobody waits for those slots, because the caller
+may be paused.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from functools import partial
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
-from shardkv.client.background import Runner, resume_sent_call
+from shardkv.client.background import ClientLoopRunner, resume_sent_call
 from shardkv.client.drivers import Driver
 from shardkv.client.group_caller import GroupCaller, StartedAttempt
-from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, InFlightBytes
+from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, InFlightByteLimiter
 from shardkv.client.router import Router
 from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, ClientSession, Write
 from shardkv.errors import Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.frames import MIN_FRAME_LIMIT_BYTES
-from shardkv.store.process_local import notice_fork
+from shardkv.store.process_local import reset_if_forked
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import KeyCommand, Method
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, decode_reply, ok_field_count
@@ -43,17 +43,17 @@ _WRITE_METHOD = int(Method.WRITE)
 
 
 class _HasRunner(Protocol):
-    run: Runner
+    run: ClientLoopRunner
 
 
-class Retrier(Protocol):
+class FirstAttemptClient(Protocol):
     """The part of a `Client` that first attempts use: its routing and session state, and the methods that retry a
     request."""
 
     _router: Router
     _session: ClientSession | None
     _resend: bool
-    _in_flight: defaultdict[int, InFlightBytes]
+    _in_flight: defaultdict[int, InFlightByteLimiter]
 
     @property
     def _runtime(self) -> _HasRunner: ...
@@ -109,14 +109,14 @@ class Request(Generic[T]):
         # Only the loop can find the group, wait in a crowded one's line, and end a call that has no time at all.
         if group is None or group.is_crowded or not (limit is None or limit > 0):
             return False
-        notice_fork()  # or the driver could find a connection of the parent
+        reset_if_forked()  # or the driver could find a connection of the parent
         server = self._server = group.likely_leader
         if (call := self._first.driver.call(server, group.gid)) is None:
             return False
         self._group, self._call, self._wait_s = group, call, group.wait_s(method, limit)
         self._until = inf if limit is None else self.began + limit
         self._begun: StartedAttempt | None = None
-        self._in_flight: InFlightBytes | None = None
+        self._in_flight: InFlightByteLimiter | None = None
         self.is_over = False
         return True
 
@@ -180,13 +180,13 @@ class Request(Generic[T]):
                 in_flight.leave(taken, silent=silent)
 
     def leave(self) -> None:
-        """Release the bytes that the caller has reserved in `InFlightBytes`."""
+        """Release the bytes that the caller has reserved in `InFlightByteLimiter`."""
         if self._in_flight is not None:
             self._in_flight.leave_from_thread(self)
 
     def give_up(self) -> None:
-        """Abandon the first attempt, and release its slots in the session and in `InFlightBytes`. It may be called
-        again."""
+        """Abandon the first attempt, and release its slots in the session and in `InFlightByteLimiter`. It may be
+        called again."""
         call = self._call
         call.drop()
         self.leave()
@@ -279,7 +279,7 @@ class WriteRequest(Request[T]):
 class FirstAttempts:
     """The object that makes one client's first attempts, in the caller's own task or thread."""
 
-    def __init__(self, client: Retrier, driver: Driver) -> None:
+    def __init__(self, client: FirstAttemptClient, driver: Driver) -> None:
         self.client = client
         self.router = client._router
         self.driver = driver
@@ -307,7 +307,7 @@ class FirstAttempts:
         """Send the first attempts of `requests` (all reads or all writes) together, and then await `then()`.
 
         `then` must collect the results, and `complete` the unfinished requests. `sizes` are what the requests count in
-        `InFlightBytes`. Returns False, with nothing sent, if they cannot all be sent at once.
+        `InFlightByteLimiter`. Returns False, with nothing sent, if they cannot all be sent at once.
         """
         # A call on no keys has nothing to send. With more than `MAX_REQUESTS_IN_FLIGHT`, requests must take turns,
         # which needs the loop.

@@ -31,7 +31,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, Denied, ReplyPending, RpcClient, TooLong, TurnedAway, WrongServer
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import code_in, leader_in, reason_in, reply_array
+from shardkv.wire.replies import code_in, decode_reply_array, leader_in, reason_in
 
 ATTEMPT_TIMEOUT_S = 1.0
 """How long the first attempt may take."""
@@ -377,7 +377,7 @@ class GroupCaller:
             reply = self._send_or_resume(request, server, request.late_s, begun, keep=True)
             return await self.answer(request, server, began, reply)
         except ReplyPending as first:
-            attempt = await _RepeatedRequest(self, request).run(server, began, first)
+            attempt = await _HedgedRequest(self, request).run(server, began, first)
             if attempt.timed_out:
                 why = f"no answer from {server} in {request.until - began:.1f} s, nor from the other peers"
                 attempt = replace(attempt, why=why)
@@ -393,7 +393,7 @@ class GroupCaller:
         """Await `reply` from `server`, update the likely leader, and return the outcome. Raises `ReplyPending` if it is
         only late."""
         try:
-            answer = reply_array(await reply)
+            answer = decode_reply_array(await reply)
             self.wrong_servers.pop(server, None)
             self.denied.pop(server, None)
             self._turned_away.pop(server, None)
@@ -555,7 +555,7 @@ class GroupCaller:
         return await self.call(Method.MOVE, [0, 0, 0, 0, command], deadline_s=deadline_s, attempt_s=attempt_s)
 
 
-class _RepeatedRequest:
+class _HedgedRequest:
     """A request whose first reply is late. It is sent again to the peer that probably leads, with longer and longer
     pauses. From the second time on, the other peers get it too, one after another. If a peer names the leader, the
     request goes there at once, unless it was just sent there."""

@@ -26,7 +26,7 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 
-class InFlightBytes:
+class InFlightByteLimiter:
     """A limit on how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call
     goes ahead whatever its size.
 
@@ -154,7 +154,7 @@ class InFlightBytes:
         self.expected = max(size, self.expected * 7 // 8)
 
 
-async def call_each(
+async def call_each_concurrently(
     keys: Iterable[A], call: Callable[[A], Awaitable[T]], *, at_once: int = MAX_REQUESTS_IN_FLIGHT
 ) -> dict[A, T | KvError]:
     """Call `call` for every key, `at_once` at a time. Returns the result or the `KvError` for each key, in

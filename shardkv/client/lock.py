@@ -44,7 +44,7 @@ from shardkv.client.watch import LEADER_PROBE_INTERVAL_S, LEADER_PROBE_TIMEOUT_S
 from shardkv.errors import _RETRY_ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.systems import boot_clock
-from shardkv.wire.arguments import deadline_seconds, key_bytes, ttl_ms
+from shardkv.wire.arguments import checked_deadline_s, key_bytes, ttl_ms
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import LOCK_LONG_POLL_S
 from shardkv.wire.protocol import Check, LockTurnAction, Method, Step
@@ -109,8 +109,8 @@ class Lock:
         self._key = key_bytes(name)
         self._ttl = (ttl_ms(ttl) or 0) / 1000
         self._caller = client
-        self._deadline_s = deadline_seconds(deadline_s)
-        deadline_seconds(client.deadline_s)  # the release needs it
+        self._deadline_s = checked_deadline_s(deadline_s)
+        checked_deadline_s(client.deadline_s)  # the release needs it
         self._turn = trio.Semaphore(1)
         """The semaphore that serializes the callers who share this object.
 

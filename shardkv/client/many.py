@@ -26,9 +26,14 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
 
-from shardkv.client.background import Runner, resume_sent_call
+from shardkv.client.background import ClientLoopRunner, resume_sent_call
 from shardkv.client.first_attempt import MAX_FIRST_ATTEMPT_BYTES, FirstAttempts, ReadRequest, Request, WriteRequest
-from shardkv.client.in_flight import MAX_BYTES_IN_FLIGHT, MAX_REQUESTS_IN_FLIGHT, InFlightBytes, call_each
+from shardkv.client.in_flight import (
+    MAX_BYTES_IN_FLIGHT,
+    MAX_REQUESTS_IN_FLIGHT,
+    InFlightByteLimiter,
+    call_each_concurrently,
+)
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import decode_get_reply, decode_read_reply, encoded
@@ -61,7 +66,7 @@ MAX_KEYS_IN_FLIGHT, DEADLINE_FOR_MAX_KEYS_S = 4096, 10.0
 or a request would use it up waiting behind the others."""
 MIN_BATCHES_PER_IN_FLIGHT_LIMIT = 4
 """How many full batches must fit within the limit on keys in flight. This caps the size of a batch."""
-REFUSED_BATCH_PARTS = 16
+MAX_REFUSED_BATCH_PARTS = 16
 """The most parts into which a refused batch is divided."""
 KEYS_SHARDED_PER_YIELD = 4096
 """How many keys are sorted into shards before the loop lets other tasks run."""
@@ -76,9 +81,9 @@ class BatchClient(Protocol):
 
     _runtime: Runtime
     _router: Router
-    _in_flight: defaultdict[int, InFlightBytes]
+    _in_flight: defaultdict[int, InFlightByteLimiter]
 
-    def _write_runner(self, deadline_s: Any, keys: Sequence[bytes], *, is_bulk: bool) -> Runner: ...
+    def _write_runner(self, deadline_s: Any, keys: Sequence[bytes], *, is_bulk: bool) -> ClientLoopRunner: ...
 
     async def _shards(self, deadline_s: Any) -> int: ...
 
@@ -98,7 +103,7 @@ async def get_many(client: BatchClient, keys: Mapping[K, bytes], limit: float | 
     return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
 
 
-class Puts(NamedTuple, Generic[K]):
+class PutColumns(NamedTuple, Generic[K]):
     """The puts of one call as three parallel lists: the keys as the caller gave them, the keys as bytes, and the
     values.
 
@@ -109,15 +114,15 @@ class Puts(NamedTuple, Generic[K]):
     raw: Sequence[bytes]
     values: Sequence[bytes]
 
-    def only(self, places: Sequence[int]) -> Puts[K]:
+    def only(self, places: Sequence[int]) -> PutColumns[K]:
         """Return the puts at these indices."""
-        return Puts(
+        return PutColumns(
             [self.keys[at] for at in places], [self.raw[at] for at in places], [self.values[at] for at in places]
         )
 
 
 async def put_many(
-    client: BatchClient, puts: Puts[K], ttl_ms: int | None, limit: float | None
+    client: BatchClient, puts: PutColumns[K], ttl_ms: int | None, limit: float | None
 ) -> dict[K, int | KvError]:
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
     batches = _BatchedPuts(client, limit, client._write_runner(limit, puts.raw, is_bulk=True))
@@ -163,7 +168,7 @@ async def write_many(
     return await batches.run(keys)
 
 
-def report_failures(call: str, found: Mapping[K, int | KvError], *, check: bool) -> None:
+def raise_or_log_failed_keys(call: str, found: Mapping[K, int | KvError], *, check: bool) -> None:
     """Report the keys that have failed, if any: raise with `check`, and otherwise log a warning."""
     if set(map(type, found.values())) <= {int}:  # each key has a version
         return
@@ -201,7 +206,7 @@ class _Batch(NamedTuple):
     moved: bool = False
     request: Request[Any] | None = None
     size: int = 0
-    """The bytes that it counts in `InFlightBytes`; 0 if that is not known yet."""
+    """The bytes that it counts in `InFlightByteLimiter`; 0 if that is not known yet."""
 
 
 class _UnresponsiveShardTracker:
@@ -220,7 +225,7 @@ class _UnresponsiveShardTracker:
 class _BatchedCall(Generic[T]):
     """One call on many keys. The subclasses define how its batches are built and sent."""
 
-    def __init__(self, client: BatchClient, limit: float | None, run: Runner) -> None:
+    def __init__(self, client: BatchClient, limit: float | None, run: ClientLoopRunner) -> None:
         self._client = client
         self._limit = limit
         self._owner = client._router.owner
@@ -233,14 +238,14 @@ class _BatchedCall(Generic[T]):
             at_once = int(max(MAX_REQUESTS_IN_FLIGHT, MAX_KEYS_IN_FLIGHT * limit / DEADLINE_FOR_MAX_KEYS_S))
         self._batch_keys = at_once // MIN_BATCHES_PER_IN_FLIGHT_LIMIT
         self._key_bytes = MAX_BYTES_IN_FLIGHT // at_once
-        """The minimum number of bytes that each key counts in `InFlightBytes`."""
+        """The minimum number of bytes that each key counts in `InFlightByteLimiter`."""
 
     def _make_batches(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
         """Divide the keys of one group into batches."""
         raise NotImplementedError
 
     def _size(self, batch: _Batch) -> int:
-        """Return the bytes that a batch counts in `InFlightBytes`."""
+        """Return the bytes that a batch counts in `InFlightByteLimiter`."""
         raise NotImplementedError
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
@@ -291,7 +296,9 @@ class _BatchedCall(Generic[T]):
         for batch in unfinished:
             by_group[self._owner(batch.shard)].append(batch)
         if by_group:
-            finish = partial(call_each, by_group, lambda gid: self._finish(by_group[gid]), at_once=len(by_group))
+            finish = partial(
+                call_each_concurrently, by_group, lambda gid: self._finish(by_group[gid]), at_once=len(by_group)
+            )
             await resume_sent_call(self._client._runtime.run, finish)
 
     def _is_small(self, batch: _Batch) -> bool:
@@ -311,7 +318,9 @@ class _BatchedCall(Generic[T]):
                 await trio.lowlevel.checkpoint()
             self._sort_into_shards(keys[first : first + KEYS_SHARDED_PER_YIELD], by_shard)
         groups = self._by_group(by_shard)
-        await call_each(groups, lambda gid: self._finish(self._make_batches(groups[gid])), at_once=len(groups))
+        await call_each_concurrently(
+            groups, lambda gid: self._finish(self._make_batches(groups[gid])), at_once=len(groups)
+        )
 
     def _sort_into_shards(self, keys: Sequence[bytes], by_shard: defaultdict[int, list[bytes]]) -> None:
         for key in keys:
@@ -343,7 +352,7 @@ class _BatchedCall(Generic[T]):
             )
 
         while batches:
-            await call_each(range(len(batches)), one)
+            await call_each_concurrently(range(len(batches)), one)
             batches, left = left, []
 
     async def _send_when_room(self, batch: _Batch) -> list[_Batch]:
@@ -391,7 +400,7 @@ class _BatchedCall(Generic[T]):
         """Store `error` as the result of the batch's keys. If several keys were refused, return them as smaller batches
         to retry instead."""
         if isinstance(error, Refused) and len(batch.keys) > 1:
-            return self._split_keys(batch.keys, -(-len(batch.keys) // REFUSED_BATCH_PARTS))
+            return self._split_keys(batch.keys, -(-len(batch.keys) // MAX_REFUSED_BATCH_PARTS))
         self._found.update(dict.fromkeys(batch.keys, error))
         return []
 
@@ -459,7 +468,9 @@ class _BatchedPuts(_BatchedCall[int]):
 class _BatchedSteps(_BatchedPuts):
     """The batches of `write_many`."""
 
-    def __init__(self, client: BatchClient, limit: float | None, run: Runner, step: Callable[[bytes], Step]) -> None:
+    def __init__(
+        self, client: BatchClient, limit: float | None, run: ClientLoopRunner, step: Callable[[bytes], Step]
+    ) -> None:
         super().__init__(client, limit, run)
         self._step = step
 

@@ -19,9 +19,9 @@ from shardkv.places import (
     read_controllers_and_cluster_id,
 )
 from shardkv.raftlog.net.access import REDACTED_TOKEN, Token, redact_tokens
-from shardkv.raftlog.net.address import address_list
-from shardkv.raftlog.net.tls import caller_context
-from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, user_path
+from shardkv.raftlog.net.address import parse_address_list
+from shardkv.raftlog.net.tls import caller_tls_context
+from shardkv.user_files import MAX_TOKEN_FILE_BYTES, expand_user_path, read_text
 
 Where = str | os.PathLike[str] | Sequence[str]
 """A cluster: the "host:port" of a controller, several in a list or with commas between them, or the cluster's
@@ -70,7 +70,7 @@ def find_token(
 
     The arguments are the cluster's directory, the token and the authority, if the caller has named them. Raises
     `ValueError`."""
-    folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_CLUSTER_DIR)
+    folder = folder or expand_user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_CLUSTER_DIR)
     if text is None:
         token = _default_token(folder)
     else:
@@ -81,8 +81,8 @@ def find_token(
     if token is None or not ca:
         return token
     try:
-        path = user_path(ca).absolute()
-        caller_context(path)  # to report a bad file now, and not at the first connection
+        path = expand_user_path(ca).absolute()
+        caller_tls_context(path)  # to report a bad file now, and not at the first connection
     except ValueError as error:
         raise ValueError(redact_tokens(str(error))) from None  # a token may have been given as the path
     return replace(token, ca=path)
@@ -118,12 +118,12 @@ def _resolve_cluster(where: Where, options: Options) -> tuple[tuple[str, ...], O
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None
     try:
-        # `Contacts` also list other peers that can name the controllers. `address_list` would drop those.
-        addresses = where if isinstance(where, Contacts) else address_list(where)
+        # `Contacts` also list other peers that can name the controllers. `parse_address_list` would drop those.
+        addresses = where if isinstance(where, Contacts) else parse_address_list(where)
     except ValueError:  # no address, so it may be the cluster's directory
         if not isinstance(where, str | os.PathLike):
             raise
-        folder = user_path(where)
+        folder = expand_user_path(where)
         looks_like_address = isinstance(where, str) and ":" in where and "/" not in where
         if looks_like_address and not folder.exists():
             raise  # say what is wrong with the address, and not that a directory is missing

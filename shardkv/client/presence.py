@@ -44,7 +44,7 @@ class Presence(Generic[C]):
     def here(self) -> ProcessClient[C]:
         """Return the client of this process, which may not be open yet."""
         process = os.getpid()
-        _live_clients_by_process().add(self)
+        _presences_of_this_process().add(self)
         present = self._by_process.get(process) or self._by_process.setdefault(process, self._make())
         if self._is_closed:  # checked last, so that `close` cannot miss a new client
             raise RuntimeError("this client is closed")
@@ -78,13 +78,13 @@ class Presence(Generic[C]):
         return {**vars(self), "_by_process": {}, "is_kept": self._is_closed}
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        """Leave the closing to a `_Closer`.
+        """Leave the closing to a `_CloseOnDelete`.
 
         In a cycle of garbage, other finalizers may run after this one, and use the client. A new object is no part of
         that garbage, so it lives until they all have run. At the exit, the loop has ended, and globals may be gone.
         """
         if not is_finalizing() and vars(self).get("_by_process") and not self.is_kept:
-            self._last = _Closer([present.background for present in self._by_process.values()])
+            self._last = _CloseOnDelete([present.background for present in self._by_process.values()])
 
 
 def _set_aside_inherited_clients(presences: WeakSet[Presence[Any]]) -> None:
@@ -96,11 +96,11 @@ def _set_aside_inherited_clients(presences: WeakSet[Presence[Any]]) -> None:
                 presence._by_process[-id(present)] = presence._by_process.pop(process)
 
 
-_live_clients_by_process = ProcessLocal(WeakSet[Presence[Any]], _set_aside_inherited_clients)
+_presences_of_this_process = ProcessLocal(WeakSet[Presence[Any]], _set_aside_inherited_clients)
 
 
 @dataclass(slots=True)
-class _Closer:
+class _CloseOnDelete:
     backgrounds: list[BackgroundCallRunner]
 
     def __del__(self) -> None:

@@ -46,7 +46,7 @@ from shardkv.raftlog.codec import CodecError, checked_array
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Hint, Reply, decode_reply, wrong_group_hint_of
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, WrongGroupHint, decode_reply, wrong_group_hint_of
 
 # --- the configuration, from the controllers -------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class Router:
         self.is_closed = False
         """Whether the network is closed. Calls of other tasks may still run, and would retry forever."""
         self._groups: dict[int, GroupCaller] = {}
-        self._hints: dict[int, Hint] = {}
+        self._hints: dict[int, WrongGroupHint] = {}
         self.waits = LongWaitWarnings()
 
     async def config(self) -> ShardConfig:
@@ -264,7 +264,7 @@ class Router:
             if hint.num > routing.current.num and not self._is_outdated(hint)
         }
 
-    def _is_outdated(self, hint: Hint) -> bool:
+    def _is_outdated(self, hint: WrongGroupHint) -> bool:
         """Return whether the hint names a group that may have been given up since. Its old peers might still answer."""
         routing = self._routing
         # A group with addresses is in use. The None and `or 0` are for the type checker: hints come only after the
@@ -368,7 +368,7 @@ class Router:
                 caller.likely_leader = old.likely_leader
         return caller
 
-    def record_hint(self, shard: int, hint: Hint) -> bool:
+    def record_hint(self, shard: int, hint: WrongGroupHint) -> bool:
         """Store the `hint` from a group that does not serve `shard`, if it is newer and names a usable group. Return
         whether it was stored. A newer hint without a usable group only removes the old one."""
         known = self._hints.get(shard)
@@ -399,7 +399,7 @@ class Router:
         if routing is None or routing.next is None or shard in self._hints:
             return
         if group.gid != routing.owner(shard, ahead=False) and group.gid == routing.owner(shard, ahead=True):
-            self._hints[shard] = Hint(routing.next.num, group.gid, group.addresses)
+            self._hints[shard] = WrongGroupHint(routing.next.num, group.gid, group.addresses)
 
     def forget_hint(self, shard: int, served_by: int) -> None:
         """Forget a hint that names another group than the one that has served the shard."""

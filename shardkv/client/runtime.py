@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Literal, NoReturn, Self
 
 import trio
 
-from shardkv.client.background import BackgroundCallRunner, Runner, run_in_current_loop
+from shardkv.client.background import BackgroundCallRunner, ClientLoopRunner, run_in_current_loop
 from shardkv.client.drivers import Driver, ThreadDriver, TrioDriver
-from shardkv.client.first_attempt import FirstAttempts, Retrier
+from shardkv.client.first_attempt import FirstAttemptClient, FirstAttempts
 from shardkv.client.loop import now
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
@@ -51,7 +51,7 @@ class Runtime:
     The fields are plain values, so that a get or a put needs no extra function call to dispatch.
     """
 
-    run: Runner = run_in_current_loop
+    run: ClientLoopRunner = run_in_current_loop
     """The function that runs work in the client's loop."""
     now: Callable[[], float] = trio.current_time
     """The clock of the client's loop, readable from the caller's thread."""
@@ -67,12 +67,12 @@ class Runtime:
     """The object that keeps a thread's writes in order when they go through the loop instead of `direct`."""
 
     @classmethod
-    def with_driver(cls, client: Retrier, driver: Driver) -> Self:
+    def with_driver(cls, client: FirstAttemptClient, driver: Driver) -> Self:
         """Make the runtime for tasks in the client's own loop, over real or simulated TCP."""
         return cls(first=FirstAttempts(client, driver))
 
     @classmethod
-    def on_trio(cls, client: Retrier, network: object) -> Self:
+    def on_trio(cls, client: FirstAttemptClient, network: object) -> Self:
         """Make the runtime for tasks in the client's own loop."""
         if isinstance(network, InProcessNetwork):
             return cls(look=network.read_direct, before_look=trio.lowlevel.checkpoint)
@@ -80,7 +80,7 @@ class Runtime:
         return cls.with_driver(client, TrioDriver(network))
 
     @classmethod
-    def on_asyncio(cls, client: Retrier, background: BackgroundCallRunner, driver: Driver | None) -> Self:
+    def on_asyncio(cls, client: FirstAttemptClient, background: BackgroundCallRunner, driver: Driver | None) -> Self:
         """Make the runtime for asyncio tasks. An embedded store has no `driver`."""
         if isinstance(network := background.network, InProcessNetwork):
             return cls(background.run_from_asyncio, now, look=network.read_direct)
@@ -88,7 +88,7 @@ class Runtime:
         return cls(background.run_from_asyncio, now, FirstAttempts(client, driver))
 
     @classmethod
-    def in_threads(cls, client: Retrier, background: BackgroundCallRunner) -> Self:
+    def in_threads(cls, client: FirstAttemptClient, background: BackgroundCallRunner) -> Self:
         """Make the runtime for callers that block their thread."""
         if not isinstance(network := background.network, InProcessNetwork):
             assert isinstance(network, SharedRpcClient)

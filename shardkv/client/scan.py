@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from shardkv.client.background import resume_sent_call
 from shardkv.client.first_attempt import ReadRequest
-from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, InFlightBytes, call_each
+from shardkv.client.in_flight import MAX_REQUESTS_IN_FLIGHT, InFlightByteLimiter, call_each_concurrently
 from shardkv.client.router import Router
 from shardkv.client.runtime import Runtime
 from shardkv.client.session import decode_read_reply
@@ -25,7 +25,7 @@ MAX_ROWS_PER_MERGE, MIN_MERGE_ROWS_PER_SHARD = 16_384, 64
 """The most rows that one merge step sorts, which takes a few milliseconds, and the least share of each shard. With many
 shards, the second limit takes precedence."""
 
-_ROW_KEY, _ROW_VALUE = itemgetter(0), itemgetter(1)
+_GET_ROW_KEY, _GET_ROW_VALUE = itemgetter(0), itemgetter(1)
 
 
 class PageReader(Protocol):
@@ -33,7 +33,7 @@ class PageReader(Protocol):
 
     _runtime: Runtime
     _router: Router
-    _in_flight: defaultdict[int, InFlightBytes]
+    _in_flight: defaultdict[int, InFlightByteLimiter]
 
     def _deadline(self, given: Any) -> float | None: ...
 
@@ -42,15 +42,17 @@ class PageReader(Protocol):
     async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any) -> Page: ...
 
 
-def page_args(shard: int, start: bytes, stop: bytes | None, limit: int, in_flight: InFlightBytes) -> list[Any]:
+def scan_request_args(
+    shard: int, start: bytes, stop: bytes | None, limit: int, in_flight: InFlightByteLimiter
+) -> list[Any]:
     """Return the arguments of a SCAN."""
     return [shard, start, stop, limit, in_flight.page.size_bytes]
 
 
-def decode_scan_page(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
+def decode_scan_page(reply: Reply, in_flight: InFlightByteLimiter, seconds: float) -> Page:
     """Decode the reply to a SCAN that took `seconds`, and let `in_flight` estimate the next page from it."""
     page = decode_read_reply(reply, page_of)
-    size = sum(map(len, map(_ROW_KEY, page.rows))) + sum(map(len, map(_ROW_VALUE, page.rows)))
+    size = sum(map(len, map(_GET_ROW_KEY, page.rows))) + sum(map(len, map(_GET_ROW_VALUE, page.rows)))
     in_flight.learn_size(size)
     in_flight.page.record_round_trip(size, seconds)
     return page
@@ -98,12 +100,12 @@ class _MergeState:
         merged: list[Row] = []
         still_held: dict[int, _ShardBuffer] = {}
         for shard, (rows, after, low) in held.items():
-            count = len(rows) if end is None else bisect_left(rows, end, key=_ROW_KEY)
+            count = len(rows) if end is None else bisect_left(rows, end, key=_GET_ROW_KEY)
             merged += rows[:count]
             has_more = count < len(rows) or after is not None
             if has_more:
                 still_held[shard] = _ShardBuffer(rows[count:] if count else rows, after, low)  # a slice would copy them
-        merged.sort(key=_ROW_KEY)
+        merged.sort(key=_GET_ROW_KEY)
         left = None if self.left is None else max(self.left - len(merged), 0)
         return _MergeState(_pages_to_read(still_held, end, left), left, still_held, deque(merged[: self.left]))
 
@@ -211,7 +213,7 @@ class Scan:
         began = first.driver.now()
         requests: dict[int, ReadRequest] = {}
         for shard, start in wanted.items():
-            args = page_args(shard, start, self._stop, self._max_page_rows(merge), in_flight[shard])
+            args = scan_request_args(shard, start, self._stop, self._max_page_rows(merge), in_flight[shard])
             requests[shard] = ReadRequest(first, Method.SCAN, args, shard, limit)
 
         async def store_page(shard: int) -> None:
@@ -245,6 +247,6 @@ class Scan:
 
 
 async def _read_each_shard(shards: Iterable[int], read: Callable[[int], Awaitable[None]]) -> None:
-    for failed in (await call_each(shards, read)).values():
+    for failed in (await call_each_concurrently(shards, read)).values():
         if isinstance(failed, KvError):
             raise failed

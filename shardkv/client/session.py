@@ -39,15 +39,15 @@ from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
 from shardkv.wire.codes import VALUE_TOO_LONG_PHRASE, Code
-from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES, new_client_id
+from shardkv.wire.limits import MAX_ENCODED_COMMAND_BYTES, MAX_STEPS, MAX_VALUE_BYTES, new_client_id
 from shardkv.wire.protocol import KeyCommand, Method, Transact, encode_command
 from shardkv.wire.replies import (
     Reply,
     Versioned,
     decode_reply,
-    has_values,
     ok_field_count,
     reason_of,
+    txn_reply_has_values,
     version_number_of,
     versioned_of,
 )
@@ -250,12 +250,12 @@ def encoded(command: KeyCommand) -> bytes:
     if isinstance(command, Transact):
         check_steps(command)
     data = encode_command(command)
-    if len(data) > COMMAND_BYTES_MAX:
-        raise Refused(f"a transaction of {len(data)} bytes; at most {COMMAND_BYTES_MAX}")
+    if len(data) > MAX_ENCODED_COMMAND_BYTES:
+        raise Refused(f"a transaction of {len(data)} bytes; at most {MAX_ENCODED_COMMAND_BYTES}")
     return data
 
 
-def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
+def exception_for_reply(reply: Reply, *, uncertain: bool = False) -> KvError:
     """Return the exception for a reply that is not OK.
 
     `uncertain` means that an earlier attempt without a session may have taken effect. Then NO_KEY and VERSION do not
@@ -284,11 +284,11 @@ def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
 
 
 def result_of(reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = False) -> T:
-    """Decode an OK reply with `decode`. For any other reply, raise the error from `failure_of`. May also raise
+    """Decode an OK reply with `decode`. For any other reply, raise the error from `exception_for_reply`. May also raise
     `CodecError`."""
     if reply.code is Code.OK:
         return decode(reply)
-    raise failure_of(reply, uncertain=uncertain)
+    raise exception_for_reply(reply, uncertain=uncertain)
 
 
 def decode_read_reply(reply: Reply, decode: Callable[[Reply], T]) -> T:
@@ -377,7 +377,7 @@ class Write:
         """See `ShardSession.values`."""
         if session.values is not None and session.values[0] < self.header.acked_below:
             session.values = None
-        if isinstance(self.command, Transact) and has_values(reply):
+        if isinstance(self.command, Transact) and txn_reply_has_values(reply):
             session.values = max(session.values or (0, b""), (self.header.seq, self.command.key))
 
     def finish(self, reply: Reply, decode: Callable[[Reply], T]) -> T:

@@ -26,7 +26,7 @@ import trio
 
 from shardkv.client.group_caller import GroupCaller, task_retries_forever, undecodable_reply_error
 from shardkv.client.scan import PageReader, Scan
-from shardkv.client.session import decode_read_reply, failure_of
+from shardkv.client.session import decode_read_reply, exception_for_reply
 from shardkv.errors import Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.records import prefix_stop
@@ -331,7 +331,7 @@ class Watch:
                 await trio.sleep(RETRY_PAUSE_S)
         elif answer.code is not Code.BEHIND:
             # Only BEHIND can be handled here: the peer cannot continue at our position, and reports its current one.
-            raise failure_of(answer)
+            raise exception_for_reply(answer)
         elif shard.is_whole and is_without_counter_jump(shard.position, present := version_number_of(answer)):
             # Only ordinary changes lie between the two positions (`is_without_counter_jump`), and the peer has
             # forgotten them. The caller's versions are known, so read the keys and compare them.

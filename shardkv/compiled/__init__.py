@@ -50,7 +50,7 @@ COMPILED_MODULES = (
 PACKAGE_DIR = Path(__file__).resolve().parents[1]
 
 
-def sources() -> list[Path]:
+def files_covered_by_digest() -> list[Path]:
     """Return the source files that the digest covers. They include the neighbors of `COMPILED_MODULES`, whose types are
     compiled in too."""
     return sorted(
@@ -61,9 +61,9 @@ def sources() -> list[Path]:
 
 
 def source_digest() -> str:
-    """Return a hash of the names and contents of the files in `sources`."""
+    """Return a hash of the names and contents of the files in `files_covered_by_digest`."""
     digest = blake2b(digest_size=8)
-    for path in sources():
+    for path in files_covered_by_digest():
         digest.update(path.name.encode() + path.read_bytes())
     return digest.hexdigest()
 
@@ -74,7 +74,7 @@ def library_name(digest: str) -> str:
     return f"from_{digest}"
 
 
-def libraries() -> list[str]:
+def loadable_library_names() -> list[str]:
     """Return the file names of the compiled libraries that this Python can load: normally one, or none in a pure Python
     install."""
     return [path.name for path in Path(__file__).parent.glob(f"*{EXTENSION_SUFFIXES[0]}")]
@@ -82,10 +82,10 @@ def libraries() -> list[str]:
 
 def version_text() -> str:
     """Return the version number, followed by whether the compiled or the pure Python modules are in use."""
-    return f"{VERSION} ({'compiled' if libraries() else 'pure Python'})"
+    return f"{VERSION} ({'compiled' if loadable_library_names() else 'pure Python'})"
 
 
-if (found := libraries()) and not all(name.startswith(library_name(source_digest())) for name in found):
+if (found := loadable_library_names()) and not all(name.startswith(library_name(source_digest())) for name in found):
     raise ImportError(
         "the compiled modules are older than their source: run `make fast` again, or `make pure` to remove them",
         name=__name__,

@@ -55,14 +55,14 @@ from shardkv.embedded.folder import is_store as is_store
 from shardkv.embedded.folder import open_folder as open_folder
 from shardkv.errors import Refused
 from shardkv.store.multi_process import why_not_shareable
-from shardkv.user_files import user_path
+from shardkv.user_files import expand_user_path
 
 
 def _checked_path(folder: str | os.PathLike[str], shared: bool) -> Path:
     if not isinstance(shared, bool):
         raise TypeError(f"shared must be True or False, not {shared!r:.60}")
     try:
-        path = user_path(folder).absolute()
+        path = expand_user_path(folder).absolute()
     except ValueError as problem:
         raise Refused(str(problem)) from problem
     if shared and (why := why_not_shareable(path / STATE_DIR_NAME)):

@@ -18,7 +18,7 @@ from shardkv.client.background import closing_clients
 from shardkv.client.lock import ActiveHolds
 from shardkv.client.loop import loop
 from shardkv.client.runtime import InProcessNetwork
-from shardkv.embedded.handoffs import Handoff
+from shardkv.embedded.handoffs import HandedOffWrite
 from shardkv.embedded.kvsrv_shared import SharedKvServer
 from shardkv.embedded.server import FolderServer, InProcessRequest, format_lock_holder
 from shardkv.errors import Maybe, Refused, Unavailable
@@ -26,7 +26,7 @@ from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, run_reporting_error
 from shardkv.store.directory import InUse
 from shardkv.store.engine import StoreError
 from shardkv.store.multi_process import LOCK_WAIT_POLL_S
-from shardkv.wire.arguments import deadline_seconds
+from shardkv.wire.arguments import checked_deadline_s
 from shardkv.wire.codes import Code, error
 from shardkv.wire.protocol import KeyCommand, Method
 from shardkv.wire.replies import Reply, Versioned, decode_reply
@@ -102,7 +102,7 @@ class Connection(InProcessNetwork):
             with trio.move_on_after(LOCK_WAIT_POLL_S if self._shared else inf):
                 await server.opened.wait()
                 break
-            limit_s = deadline_seconds(self._deadline_s)
+            limit_s = checked_deadline_s(self._deadline_s)
             is_late = limit_s is not None and time.monotonic() - began >= limit_s
             if server.is_blocked and (is_late or self._is_closing()):
                 raise Unavailable(format_lock_holder(server.folder))
@@ -208,7 +208,7 @@ class Connection(InProcessNetwork):
         # request raises the right error. To check only the data file is cheaper, and enough to lose no write.
         if self._store._engine._fence_reason or self._process != os.getpid() or self._server.is_gone(only_data=True):
             return None
-        handoff = Handoff(command)
+        handoff = HandedOffWrite(command)
         try:
             # It declines if, for example, an earlier request waits, which this write must not overtake.
             if not self._store.hand_off(handoff):
@@ -232,7 +232,7 @@ class Connection(InProcessNetwork):
         kind = Unavailable if is_withdrawn else Maybe  # the writer may still commit a write that it has claimed
         raise kind(f"no answer in {deadline_s} s: {why}")
 
-    def _outcome_of(self, handoff: Handoff, deadline: float) -> list[Any] | Exception | None:
+    def _outcome_of(self, handoff: HandedOffWrite, deadline: float) -> list[Any] | Exception | None:
         """Wait for a handoff's outcome. Return None at the deadline, or when the client or its server has ended."""
         while True:
             try:

@@ -39,7 +39,7 @@ def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class _Registry:
+class _OpenDatabaseRegistry:
     def __init__(self) -> None:
         self.lock = threading.Lock()
         """The lock that guards the other fields and `Database.users`. Nobody waits for a disk while holding it."""
@@ -48,7 +48,7 @@ class _Registry:
         """A lock for each store that is being opened, so that only one thread opens it at a time."""
 
 
-_registry = ProcessLocal(_Registry)
+_registry = ProcessLocal(_OpenDatabaseRegistry)
 
 
 class Database:

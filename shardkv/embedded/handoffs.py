@@ -17,7 +17,7 @@ from shardkv.store.writer import _Job
 from shardkv.wire.protocol import KeyCommand
 
 
-class Handoff:
+class HandedOffWrite:
     """A write that a program's thread hands directly to the writer thread.
 
     If the writer claims it, `outcome` receives the reply or the commit's error. An empty reply means that nothing was
@@ -39,18 +39,18 @@ class Handoff:
 class HandoffWriter(EmbeddedWriter):
     """A writer that also takes handoffs. Those that wait together share a commit."""
 
-    commit_handoffs: Callable[[list[Handoff]], None]
+    commit_handoffs: Callable[[list[HandedOffWrite]], None]
     """The function that commits a batch of handoffs. It runs on the writer's thread, and must not raise. Set it before
     the first handoff."""
 
     @property
-    def inbox(self) -> SimpleQueue[_Job | Handoff | None]:
+    def inbox(self) -> SimpleQueue[_Job | HandedOffWrite | None]:
         """The writer's queue. Any thread may put a handoff here."""
-        return cast("SimpleQueue[_Job | Handoff | None]", self._jobs)
+        return cast("SimpleQueue[_Job | HandedOffWrite | None]", self._jobs)
 
     def _next_job(self) -> _Job | None:
         inbox, batch = self.inbox, []
-        while isinstance(item := inbox.get(), Handoff):
+        while isinstance(item := inbox.get(), HandedOffWrite):
             batch.append(item)
             if inbox.empty() or len(batch) == MAX_OPERATIONS_PER_COMMIT:
                 self.commit_handoffs(batch)

@@ -24,7 +24,7 @@ from shardkv.raftlog.group_clock import (
     STORE_TIME_WHILE_ALARM_SET,
     STORE_TIME_WITH_OTHER_COMMIT,
     GroupClock,
-    StoreThreshold,
+    StoreTimeThreshold,
 )
 from shardkv.raftlog.machine import Alarm, AppliedAt, plain
 from shardkv.raftlog.storage import read_group_and_wall_time, write_group_and_wall_time
@@ -35,7 +35,7 @@ from shardkv.store.reserve import Reserve, reserve_bytes_when_closed
 from shardkv.store.space import SpaceMonitor, format_shortage
 from shardkv.store.writer import CLOSE_TIMEOUT_S, ThreadWriter, _Job, _NoSpace
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import COMMAND_BYTES_MAX
+from shardkv.wire.limits import MAX_ENCODED_COMMAND_BYTES
 from shardkv.wire.protocol import (
     Expire,
     KeyCommand,
@@ -59,7 +59,7 @@ _EXPIRE_COMMAND = encode_command(Expire())
 _unpack_version = Struct(">Q").unpack_from
 _new_tuple = tuple.__new__  # `Versioned(...)` is a call of Python code
 
-_Changes = list[tuple[int, bytes]]
+_NumberedChangedKeys = list[tuple[int, bytes]]
 
 
 class EmbeddedWriter(ThreadWriter):
@@ -162,7 +162,7 @@ class DirectKvServer(KvServer):
     def _is_due(self) -> bool:
         return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
 
-    def _store_time(self, threshold: StoreThreshold) -> None:
+    def _store_time(self, threshold: StoreTimeThreshold) -> None:
         """Store the clock's time if that is due. An idle store makes no commit for that, unless the wall clock was
         set."""
         if self._alarm is not None and (
@@ -293,14 +293,14 @@ class DirectKvServer(KvServer):
             # newer than the store's feature level.
             data = encode_command(command)
             return (
-                len(data) <= COMMAND_BYTES_MAX
+                len(data) <= MAX_ENCODED_COMMAND_BYTES
                 and decode_command(data) == command
                 and required_feature_level(command) <= self._level
             )
         except CodecError:
             return False
 
-    def _notify_loop(self, changes: _Changes | None, contents: versioned.PendingShardCounts) -> None:
+    def _notify_loop(self, changes: _NumberedChangedKeys | None, contents: versioned.PendingShardCounts) -> None:
         """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no
         commit."""
         expiry_ms = None
@@ -319,7 +319,7 @@ class DirectKvServer(KvServer):
 
     # --- on the loop -------------------------------------------------------------------------------------------------
 
-    def _on_direct_commit(self, changes: _Changes | None, expiry_ms: int | None, short: bool) -> None:
+    def _on_direct_commit(self, changes: _NumberedChangedKeys | None, expiry_ms: int | None, short: bool) -> None:
         self._notify_other_servers()
         if expiry_ms is not None and (self._alarm is None or expiry_ms < self._alarm.time_ms):
             self._set_alarm(Alarm(expiry_ms, _EXPIRE_COMMAND))

@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.embedded.handoffs import Handoff, HandoffWriter
+from shardkv.embedded.handoffs import HandedOffWrite, HandoffWriter
 from shardkv.embedded.kvsrv_direct import _EXPIRE_COMMAND, DatabaseState, DirectKvServer
 from shardkv.machine import reasons, versioned
 from shardkv.machine.watches import MAX_RECENT_CHANGES, RecentlyChangedKeys, Watch
@@ -188,7 +188,7 @@ class SharedKvServer(DirectKvServer):
     def write(self, command: KeyCommand) -> None:
         """Decline: the caller must use `hand_off`, or send a request."""
 
-    def hand_off(self, handoff: Handoff) -> bool:
+    def hand_off(self, handoff: HandedOffWrite) -> bool:
         """Queue a write, from any thread. False if the caller must send a request, as after `DirectKvServer.write`."""
         command = handoff.command
         if type(command) is Transact and (self.machine._debt.has_backlog or not self._accepts_transaction(command)):
@@ -255,9 +255,9 @@ class SharedKvServer(DirectKvServer):
             self._alarm = None
         super().close()
 
-    def _commit_handoffs(self, waiting: list[Handoff]) -> None:
+    def _commit_handoffs(self, waiting: list[HandedOffWrite]) -> None:
         """Commit, on the writer thread, the handoffs that were not withdrawn, and give each its outcome."""
-        claimed: list[Handoff] = []
+        claimed: list[HandedOffWrite] = []
         try:
             with self._engine.write() as txn:
                 # Claim only now, so that callers can withdraw while another process has the write lock. After this

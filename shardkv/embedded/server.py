@@ -32,9 +32,9 @@ from shardkv.peer.disk import DISK_CHECK_INTERVAL_S, STATE_COMMIT_TIMEOUT_S, wat
 from shardkv.peer.server import GroupServer
 from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import report
+from shardkv.raftlog.net.base import log_background_error
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
-from shardkv.store.multi_process import lock_holder
+from shardkv.store.multi_process import describe_lock_holder
 from shardkv.store.writer import CLOSE_TIMEOUT_S
 from shardkv.wire.codes import MAX_REASON_CHARS, Code, error
 from shardkv.wire.protocol import Method
@@ -97,7 +97,8 @@ class InProcessRequest:
 
 def format_lock_holder(folder: Path) -> str:
     """Name the holder of the write lock, in a message for somebody who has waited long."""
-    return f"{folder} is locked by {lock_holder(folder / STATE_DIR_NAME)}, which may be stopped: resume or kill that process"
+    holder = describe_lock_holder(folder / STATE_DIR_NAME)
+    return f"{folder} is locked by {holder}, which may be stopped: resume or kill that process"
 
 
 async def _close_off_user_loop(close: Callable[[], None]) -> None:
@@ -181,7 +182,7 @@ class FolderServer:
         except Exception as error:  # noqa: BLE001  # tidy: an error of a system task would end the whole loop
             self.failure = error
             if self.opened.is_set():
-                report("an embedded store has failed, and is closed", error)
+                log_background_error("an embedded store has failed, and is closed", error)
         finally:
             if _servers_of_this_loop.get().get((self.folder, self._shared)) is self:
                 del _servers_of_this_loop.get()[self.folder, self._shared]
@@ -193,12 +194,17 @@ class FolderServer:
         with as_client_errors():
             kind = SharedKvServer if self._shared else DirectKvServer
             self.store = kind(machine, database.common, EMBEDDED_FEATURE_LEVEL, self._fail, self.calls)
-        self.handler = GroupServer(self.store, machine, lambda peer: None, log=report)
+        self.handler = GroupServer(self.store, machine, lambda peer: None, log=log_background_error)
         self.store.watchers = self.handler.watchers
         if isinstance(self.store, SharedKvServer):
             machine.clean_up = self.store.clean_up
             self.handler._locks = self._queues = SharedLockQueues(
-                self.store._common.engine, self.store, machine, self.handler.watchers, self.handler.not_leader, report
+                self.store._common.engine,
+                self.store,
+                machine,
+                self.handler.watchers,
+                self.handler.not_leader,
+                log_background_error,
             )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run, database)

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from shardkv.embedded.kvsrv_shared import COMMIT_POLL_INTERVAL_S
 from shardkv.peer.lock_queues import LockQueues, _LockQueue, _LockWaiter
-from shardkv.store.directory import lock_range, locked_by_others
+from shardkv.store.directory import has_foreign_byte_lock, lock_range
 from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.systems import boot_clock
 
@@ -29,7 +29,7 @@ YIELD_TO_OTHER_PROCESS_FOR_S = 0.1
 _TICKET_KEY_BITS, _TICKET_TIME_BITS = 22, 40
 
 
-def _ticket(key: bytes, arrived_s: float) -> int:
+def _encode_ticket(key: bytes, arrived_s: float) -> int:
     return (1 + crc32(key) % (1 << _TICKET_KEY_BITS) << _TICKET_TIME_BITS) + int(arrived_s * 1000)
 
 
@@ -58,10 +58,10 @@ class SharedLockQueues(LockQueues):
             since = self._free_since.setdefault(key, now)
             until = min(since + YIELD_TO_OTHER_PROCESS_FOR_S, (since + first.deadline) / 2)
             start, stop = (
-                _ticket(key, 0),
-                min(self._tickets[key][1], _ticket(key, boot_clock() - WAITER_STARVED_AFTER_S)),
+                _encode_ticket(key, 0),
+                min(self._tickets[key][1], _encode_ticket(key, boot_clock() - WAITER_STARVED_AFTER_S)),
             )
-            if now < until and locked_by_others(self._engine.owner, start, stop - start):
+            if now < until and has_foreign_byte_lock(self._engine.owner, start, stop - start):
                 self._gave_way = True
                 return min(until, now + COMMIT_POLL_INTERVAL_S)
         return super()._offer(queue, now)
@@ -71,7 +71,7 @@ class SharedLockQueues(LockQueues):
         if key in self._tickets and self._tickets[key][0] is not first:
             self._set_ticket_lock(fcntl.F_UNLCK, self._tickets.pop(key)[1])
         if key not in self._tickets and first is not None:
-            self._tickets[key] = first, _ticket(key, boot_clock())
+            self._tickets[key] = first, _encode_ticket(key, boot_clock())
             self._set_ticket_lock(fcntl.F_RDLCK, self._tickets[key][1])
 
     def _set_ticket_lock(self, kind: int, ticket: int) -> None:

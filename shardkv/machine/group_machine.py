@@ -57,7 +57,7 @@ from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.machine import AppliedAt, mypyc_attr
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
-from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.codes import Code, bad_request_reply, error
 from shardkv.wire.limits import checked_int
 from shardkv.wire.protocol import (
     MAX_EPOCH,
@@ -72,7 +72,13 @@ from shardkv.wire.protocol import (
     Revoke,
     checked_identity,
 )
-from shardkv.wire.shard_copy import Summary, counter_base_of_config, is_frozen_position, is_live_position, pack_summary
+from shardkv.wire.shard_copy import (
+    ShardSummary,
+    counter_base_of_config,
+    is_frozen_position,
+    is_live_position,
+    pack_summary,
+)
 
 GARBAGE_TABLE = "garbage"
 GROUP_TABLE = "group"
@@ -164,7 +170,7 @@ class GroupMachine(VersionedMachine):
         return epoch >= seen
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
-        """Return the reply to LIST_SHARDS (`shardkv.wire.replies.Holdings`)."""
+        """Return the reply to LIST_SHARDS (`shardkv.wire.replies.ShardListing`)."""
         records = {shard: record for shard in recorded_shards(txn) if (record := self.record(txn, shard)).num}
         by_age = sorted(records.values(), key=lambda record: record.num)
         addresses = {record.gid: list(record.addresses) for record in by_age if record.gid}
@@ -190,11 +196,11 @@ class GroupMachine(VersionedMachine):
             shard = self.checked_shard(txn, command.shard)
             patches, page = _decode_rows_in_chunk(command, self.shard_count(txn))
         except CodecError as problem:
-            return bad_request(problem)
+            return bad_request_reply(problem)
         record = self.record(txn, shard)
         event = _EVENT_BY_COMMAND_TYPE[type(command)]
         action = TRANSITION_TABLE[record.state, event, compare_config_nums(command.num, record.num)]
-        if refusal := _refusal(action, event.name.lower(), shard, command.num, record):
+        if refusal := _refusal_reply_for_action(action, event.name.lower(), shard, command.num, record):
             return refusal
         match action:
             # A change's first chunk begins an empty copy. So does an INSTALL without any chunk, which creates an empty
@@ -317,7 +323,7 @@ class GroupMachine(VersionedMachine):
         total = (record.hash + sum(rows.hashes())) % versioned.HASH_MODULUS
         return record._replace(rows=record.rows + len(rows.keys), size=record.size + rows.size(), hash=total)
 
-    def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: Summary, now_ms: int) -> list[Any]:
+    def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: ShardSummary, now_ms: int) -> list[Any]:
         """Start to serve the staged copy if its summary equals `wanted`, the source's summary. Returns the reply.
 
         An incomplete copy gets RESUME. One that differs is dropped, up to `MAX_COPY_RESTARTS` times, so that it can be
@@ -378,7 +384,7 @@ class GroupMachine(VersionedMachine):
         if is_frozen_position(after):
             raise CodecError("not the position of a live copy")
         action = TRANSITION_TABLE[record.state, Event.FREEZE, compare_config_nums(num, record.num)]
-        if refusal := _refusal(action, "copy", shard, num, record):
+        if refusal := _refusal_reply_for_action(action, "copy", shard, num, record):
             return refusal
         end = summarize_shard(txn, shard, record).last if record.state is State.FROZEN else None
         return answer_read_live(
@@ -413,7 +419,7 @@ def _decode_rows_in_chunk(command: ShardMoveCommand, shards: int) -> tuple[list[
     return [], checked_page(entries, after, command.shard, shards)
 
 
-def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecord) -> list[Any] | None:
+def _refusal_reply_for_action(action: Action, step: str, shard: int, num: int, record: ShardRecord) -> list[Any] | None:
     """Return the error reply for an `action` that only refuses the step; None for any other action."""
     match action:
         case Action.STALE:
@@ -459,7 +465,7 @@ def stored_epoch(txn: ReadTxn) -> int:
         raise CorruptRecord(GROUP_TABLE, _EPOCH_KEY, str(problem)) from problem
 
 
-def summarize_shard(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
+def summarize_shard(txn: ReadTxn, shard: int, record: ShardRecord) -> ShardSummary:
     """Summarize the contents of a shard, or of its unfinished copy."""
     scope = shard_key_prefix(shard, record)
     counters = sessions.counters(txn, scope)
@@ -472,7 +478,7 @@ def summarize_shard(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
         last = ROW_POSITION_PREFIX + key
     else:
         last = b""
-    return Summary(
+    return ShardSummary(
         record.rows,
         record.size,
         record.digest,

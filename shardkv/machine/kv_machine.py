@@ -38,10 +38,10 @@ from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
-from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.codes import Code, bad_request_reply, error
 from shardkv.wire.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
 from shardkv.wire.protocol import (
-    COMMANDS,
+    COMMAND_SPECS,
     Command,
     DeleteShard,
     Expire,
@@ -80,7 +80,7 @@ ShardMoveCommand = Freeze | InstallChunk | Install | Note | LiveChunk | DeleteSh
 MIN_EXPIRE_INTERVAL_MS = 50
 """The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
 
-TRANSACTION_WEIGHT = 16
+TRANSACTION_COST_IN_PUTS = 16
 """The cost of a transaction relative to a put. Even a short one can rewrite `MAX_TXN_READ_WRITE_BYTES`, which takes
 about 20 ms."""
 
@@ -92,7 +92,7 @@ OLD_EPOCH_REASON = "the controllers were rebuilt, and these are older ones: stop
 
 
 _SERVING_OR_FROZEN = (State.SERVING, State.FROZEN)
-_SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
+_SERVING, _GET_METHOD = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
 _PROPOSER_KIND_CONTROLLERS = ProposerKind.CONTROLLERS
 _EXPIRE_COMMAND = encode_command(Expire())
 _LIGHT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.light)
@@ -126,7 +126,7 @@ def _command_too_new_reason(data: bytes, command: Command | CodecError, level: i
     programs of that level reply."""
     if isinstance(command, CodecError):
         return ""  # `apply` refuses it at every level
-    kind = COMMANDS[type(command)]
+    kind = COMMAND_SPECS[type(command)]
     # The controllers may wrap a command in an epoch and an identity. An older program fails at the wrapper's tag. No
     # other sender's command decodes with a wrapper, so testing the sender only saves parsing it again.
     if level < features.CONTROLLER_REBUILDS and kind.sender is _PROPOSER_KIND_CONTROLLERS and split_epoch(data)[0]:
@@ -287,7 +287,7 @@ class VersionedMachine:
         """Apply a log entry that is not a put, a delete or a transaction, after checking its identity and epoch.
         Returns the encoded reply."""
         if isinstance(decoded, CodecError):
-            return dumps(bad_request(decoded))
+            return dumps(bad_request_reply(decoded))
         assert not isinstance(decoded, KeyCommand), "those are in `versioned.APPLY_BY_COMMAND_TYPE`"
         # The controllers name the group that they mean, because another group may have the same number.
         if (identity := target_identity(command)) and identity != self.identity(txn):
@@ -438,7 +438,7 @@ class VersionedMachine:
 
     def weight(self, command: bytes) -> int:
         """See `StateMachine.weight`. Every command that does not begin like a put or a delete counts as heavy."""
-        return 1 if command.startswith(_LIGHT_COMMAND_PREFIXES) else TRANSACTION_WEIGHT
+        return 1 if command.startswith(_LIGHT_COMMAND_PREFIXES) else TRANSACTION_COST_IN_PUTS
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
         """See `StateMachine.refuse`."""
@@ -480,7 +480,7 @@ class VersionedMachine:
         READ_SHARD, STATUS and IDENTITY work in any view of any peer. All other methods need the leader's latest view.
         """
         try:
-            if method == _GET:  # the most frequent read skips the slow lookups of enum members below
+            if method == _GET_METHOD:  # the most frequent read skips the slow lookups of enum members below
                 return self.get(txn, args[0], now_ms)
             match method:
                 case Method.GET_MANY:
@@ -512,7 +512,7 @@ class VersionedMachine:
                 case _:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
         except CodecError as problem:
-            return bad_request(problem)
+            return bad_request_reply(problem)
         except versioned.ExpiryDue:
             return EXPIRY_DUE_REPLY
 

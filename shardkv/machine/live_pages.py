@@ -33,14 +33,14 @@ from shardkv.machine.versioned import HASH_MODULUS, ROWS_TABLE, PendingShardCoun
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.wire.codes import Code, error
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_SHARD_CHUNK_BYTES
+from shardkv.wire.limits import MAX_SHARD_CHUNK_BYTES, MAX_SHARD_PAGE_ROWS
 from shardkv.wire.protocol import LiveChunk
 from shardkv.wire.shard_copy import (
     decode_entries,
     encode_entries,
     encode_live_copy_position,
     is_frozen_position,
-    split_position,
+    split_live_copy_position,
 )
 
 # --- at the source ---------------------------------------------------------------------------------------------------
@@ -61,7 +61,7 @@ def _read_patches(txn: ReadTxn, notes: ShardChangedKeys, position: bytes, mark: 
     for key, changed, old_bytes in notes.keys_changed_after(mark, position[1:]) if position else []:
         payload = txn.get(ROWS_TABLE, notes.scope + key) or b""
         room -= len(key) + max(len(payload), old_bytes) + ENTRY_OVERHEAD_BYTES  # the target must hash the old row
-        if (room < 0 and patches) or len(patches) == MAX_COPY_ROWS:
+        if (room < 0 and patches) or len(patches) == MAX_SHARD_PAGE_ROWS:
             return _Patches(encode_entries(sorted(patches)), mark, False)
         patches.append((ROW_POSITION_PREFIX + key, payload))
         mark = changed
@@ -81,7 +81,7 @@ def answer_read_live(
     `frozen_end` is the last position of a frozen shard, None while the shard is served. If the patches and the rows do
     not fit into one page, `rows_first` prefers the rows, unless the shard is frozen.
     """
-    position, mark = split_position(after)
+    position, mark = split_live_copy_position(after)
     # Notes are only in memory, and complete only between these two marks. Without a `position`, no key is copied yet,
     # so the mark does not matter.
     if notes is None or (position and not notes.since <= mark <= notes.until):
@@ -119,7 +119,7 @@ def answer_read_live(
 
 def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
     """Decode a chunk to its patches, as (key, payload), and its new entries. Raises `CodecError`."""
-    after, reached = split_position(chunk.after)[0], split_position(chunk.reached)[0]
+    after, reached = split_live_copy_position(chunk.after)[0], split_live_copy_position(chunk.reached)[0]
     page = checked_page(chunk.entries, after, chunk.shard, shards)
     if is_frozen_position(chunk.after) or (reached != page.last if page.last else reached > after):
         raise CodecError("the positions of a live chunk do not fit its entries")

@@ -12,7 +12,7 @@ from typing import Any
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.wire.codes import Code, error
 from shardkv.wire.replies import Reply, reason_of
-from shardkv.wire.shard_copy import Summary
+from shardkv.wire.shard_copy import ShardSummary
 
 _WRONG_IDENTITY_SUFFIX = "this is another group with that number"
 _NEVER_HAD_SHARD_SUFFIX = "it is absent at num 0"
@@ -38,7 +38,7 @@ def is_data_lost_reply(reply: Reply) -> bool:
     return reply.code is Code.REFUSED and reason_of(reply).endswith((_NEVER_HAD_SHARD_SUFFIX, _WRONG_IDENTITY_SUFFIX))
 
 
-def copy_mismatch_reply(shard: int, staged: Summary, wanted: Summary) -> list[Any]:
+def copy_mismatch_reply(shard: int, staged: ShardSummary, wanted: ShardSummary) -> list[Any]:
     """Make the reply to an INSTALL whose summary is not that of the copy."""
     counts = f"{staged.rows} rows, {staged.sessions} sessions staged, not the source's {wanted.rows}, {wanted.sessions}"
     return error(Code.REFUSED, f"shard {shard}: {counts}, {_COPY_DIFFERS_SUFFIX}")

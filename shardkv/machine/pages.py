@@ -35,8 +35,8 @@ from shardkv.raftlog.sessions import BadSession, decode_session
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_SHARD_CHUNK_BYTES, MAX_VALUE_BYTES
-from shardkv.wire.shard_copy import Summary, decode_positions_and_payloads, pack_summary
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_SHARD_CHUNK_BYTES, MAX_SHARD_PAGE_ROWS, MAX_VALUE_BYTES
+from shardkv.wire.shard_copy import ShardSummary, decode_positions_and_payloads, pack_summary
 
 ROW_POSITION_PREFIX = b"\0"
 """The prefix that turns a row's key into its position in a page."""
@@ -63,7 +63,7 @@ def fill_page(
     rows: Iterable[tuple[bytes, bytes]], max_bytes: int, skip: int = 0, then: Iterable[tuple[bytes, bytes]] = ()
 ) -> Page:
     """Build a page from `rows`, as (key, stored row), followed by the sessions in `then`. It takes as many entries as
-    fit into `max_bytes`, but at least one and at most `MAX_COPY_ROWS`.
+    fit into `max_bytes`, but at least one and at most `MAX_SHARD_PAGE_ROWS`.
 
     The first `skip` bytes of each key are left out.
     """
@@ -71,7 +71,7 @@ def fill_page(
     room = max_bytes
     for kind, entries, begin in ((ROW_POSITION_PREFIX, rows, skip), (SESSION_POSITION_PREFIX, then, 0)):
         overhead = ENTRY_OVERHEAD_BYTES + len(kind) - begin
-        for name, payload in islice(entries, MAX_COPY_ROWS - len(items) // 2):
+        for name, payload in islice(entries, MAX_SHARD_PAGE_ROWS - len(items) // 2):
             room -= len(name) + len(payload) + overhead
             if room < 0 and items:
                 return Page(dumps(items), items[-2])
@@ -91,7 +91,7 @@ def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_
     return fill_page(rows, max_bytes, SHARD_KEY_PREFIX_BYTES, then)
 
 
-def read_shard_page_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:
+def read_shard_page_reply(summary: ShardSummary, page: Page, after: bytes) -> list[Any]:
     """Make the OK reply to READ_SHARD, for the page that follows position `after`."""
     last = page.last or after
     return [int(Code.OK), pack_summary(summary), page.entries, last, last < summary.last]
@@ -100,7 +100,7 @@ def read_shard_page_reply(summary: Summary, page: Page, after: bytes) -> list[An
 # --- checking --------------------------------------------------------------------------------------------------------
 
 
-class Rows(NamedTuple):
+class RowColumns(NamedTuple):
     """Valid keys in order, and their stored rows."""
 
     keys: list[bytes]
@@ -124,7 +124,7 @@ class Rows(NamedTuple):
 class CheckedPage(NamedTuple):
     """A decoded page. `sessions` has (name, payload), and `last` is the last position, b"" if the page is empty."""
 
-    rows: Rows
+    rows: RowColumns
     sessions: list[tuple[bytes, bytes]]
     last: bytes
 
@@ -135,8 +135,8 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
     so it must not change."""
     positions, payloads = decode_positions_and_payloads(entries)
     count = bisect_left(positions, SESSION_POSITION_PREFIX)
-    rows = Rows([position[1:] for position in positions[:count]], payloads[:count])
-    known = count if _all_valid(rows, shard, shards) else 0
+    rows = RowColumns([position[1:] for position in positions[:count]], payloads[:count])
+    known = count if _all_rows_valid_for_shard(rows, shard, shards) else 0
     for position, payload in zip(positions[known:], payloads[known:], strict=True):
         check_entry_belongs_to_shard(position, payload, shard, shards)
     if positions and positions[0] <= after:
@@ -147,7 +147,7 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
     return CheckedPage(rows, session_entries, positions[-1] if positions else b"")
 
 
-def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
+def _all_rows_valid_for_shard(rows: RowColumns, shard: int, shards: int) -> bool:
     """Check all rows at once. Return True only if `check_entry_belongs_to_shard` would accept each."""
     keys, payloads = rows
     if not keys:
@@ -187,7 +187,7 @@ def check_entry_belongs_to_shard(position: bytes, payload: bytes, shard: int, sh
 # --- writing ---------------------------------------------------------------------------------------------------------
 
 
-def store_rows(txn: WriteTxn, scope: bytes, rows: Rows) -> None:
+def store_rows(txn: WriteTxn, scope: bytes, rows: RowColumns) -> None:
     """Write rows that the scope does not have yet. The caller adds them to the shard's record."""
     txn._put_rows(ROWS_TABLE, list(zip([scope + key for key in rows.keys], rows.payloads, strict=True)))
     for key, payload in rows.expiring():

@@ -42,8 +42,8 @@ from shardkv.wire.limits import (
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
-    MAX_RESULT_BYTES,
     MAX_TXN_READ_WRITE_BYTES,
+    MAX_TXN_RESULT_BYTES,
     MAX_VALUE_BYTES,
 )
 from shardkv.wire.protocol import (
@@ -375,8 +375,8 @@ class _Transaction:
         # Even a result without a value takes room in the reply.
         self._result_bytes += 32
         result = self._run_step(step, self._key_state(step.key))
-        if self._result_bytes > MAX_RESULT_BYTES:
-            raise _ImpossibleStep(ImpossibleTxnReason.RESULT, MAX_RESULT_BYTES)
+        if self._result_bytes > MAX_TXN_RESULT_BYTES:
+            raise _ImpossibleStep(ImpossibleTxnReason.RESULT, MAX_TXN_RESULT_BYTES)
         return result
 
     def _run_step(self, step: Step, cell: _KeyState) -> Any:

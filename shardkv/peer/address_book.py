@@ -18,7 +18,7 @@ from typing import Any
 
 import trio
 
-from shardkv.peer.members import GroupMembers, members_at
+from shardkv.peer.members import GroupMembers, ask_peers_for_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
@@ -178,7 +178,7 @@ class AddressBookMembershipSync:
 
     async def _ask_for_members(self, peers: Sequence[int]) -> list[GroupMembers]:
         addresses = [self._book.peers[peer] for peer in peers if peer in self._book.peers]
-        answers = await members_at(self._rpc, self._settings.gid, addresses)
+        answers = await ask_peers_for_members(self._rpc, self._settings.gid, addresses)
         return list(answers.values())
 
     def _candidate_addresses(self, peer: int, answers: Sequence[GroupMembers]) -> list[str]:
@@ -203,7 +203,7 @@ class AddressBookMembershipSync:
         # Without a new address there is nothing to try. And a member that lags may have named a peer that is removed.
         if set(addresses) <= set(present) or self._state.committed_membership.has_removed(peer):
             return
-        answers = await members_at(self._rpc, self._settings.gid, [*present, *addresses])
+        answers = await ask_peers_for_members(self._rpc, self._settings.gid, [*present, *addresses])
         for address in (*present, *addresses):
             if address in answers and answers[address].peer == peer:
                 self._use_address(peer, address)

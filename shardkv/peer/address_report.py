@@ -27,7 +27,7 @@ from shardkv.raftlog.net.base import CallFailed
 from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import code_in, controllers_in, reason_in, reply_array
+from shardkv.wire.replies import code_in, controllers_in, decode_reply_array, reason_in
 
 REPORT_REPEAT_INTERVAL_S = 10.0
 """The longest pause before this peer sends its address again, if the controllers refuse it. A leader repeats its report
@@ -125,6 +125,6 @@ class AddressReporter:
             with suppress(CallFailed, CodecError):
                 at = controllers.likely_leader
                 reply = await replica.rpc.call(at, Method.PEER_INFO, [], gid=0, timeout_s=PEER_REPLY_TIMEOUT_S)
-                reported = controllers_in(reply_array(reply))
+                reported = controllers_in(decode_reply_array(reply))
                 replica.book.set_controllers(reported)
                 controllers.add_addresses(reported)

@@ -13,7 +13,7 @@ import trio
 from shardkv.peer.calls import Call
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.replica import Replica
-from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
+from shardkv.peer.status import BriefStatus, HostStatus, PeerInfo, PeerStatus, PortStatus, VersionAndLevels
 from shardkv.raftlog.levels import FeatureLevelControl, NotRaised
 from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.member_rules import CHANGE_IN_PROGRESS_REFUSAL, admitted_incarnation
@@ -46,7 +46,7 @@ def set_failpoints(specs: list[str], *, allowed: bool) -> list[Any]:
     return [int(Code.OK), [[p.name, p.what, p.spec, p.reached] for p in FAILPOINTS.values()]]
 
 
-def level_info_fields(level: FeatureLevelControl) -> Levels:
+def level_info_fields(level: FeatureLevelControl) -> VersionAndLevels:
     """Return the keys of PEER_INFO that an upgrade needs."""
     return {"version": VERSION, "level": level.committed(), "level_max": HIGHEST_LEVEL}
 

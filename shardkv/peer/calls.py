@@ -21,15 +21,15 @@ from shardkv.raftlog.machine import Caller, ReplicatedStateMachine
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.store.engine import ReadTxn
-from shardkv.wire.codes import Code, bad_request, error, unknown_method_reply
-from shardkv.wire.methods import Methods, MethodSpec
+from shardkv.wire.codes import Code, bad_request_reply, error, unknown_method_reply
+from shardkv.wire.methods import MethodSpec, MethodTable
 
 
 class PermissionFilter:
     """A filter that passes on the requests that the sender's token allows, and refuses the others. A method that is not
     in `methods` needs the role ADMIN."""
 
-    def __init__(self, sink: RequestSink, methods: Methods) -> None:
+    def __init__(self, sink: RequestSink, methods: MethodTable) -> None:
         self._sink = sink
         self._needs = {method: row.role for method, row in methods.items()}
 
@@ -132,7 +132,7 @@ class ArgumentChecker:
     """A filter that gives `serve` the calls whose arguments are right, and refuses the others. For `log` see
     `shardkv.failures.log_or_reraise`."""
 
-    def __init__(self, serve: Callable[[Call], None], methods: Methods, log: FailureLogger | None = None) -> None:
+    def __init__(self, serve: Callable[[Call], None], methods: MethodTable, log: FailureLogger | None = None) -> None:
         self._serve = serve
         self.methods = methods
         self._log = log
@@ -157,7 +157,7 @@ class ArgumentChecker:
 
     def _refusal(self, request: Request, problem: Exception) -> list[Any]:
         if isinstance(problem, CodecError):
-            return bad_request(problem)
+            return bad_request_reply(problem)
         why = (
             str(problem)
             if isinstance(problem, Refused)

@@ -44,8 +44,8 @@ from shardkv.raftlog.storage import (
     HardStateLost,
     StateLost,
     init_empty_state,
-    read_base,
     read_entries,
+    read_log_base,
     state_tables,
 )
 from shardkv.raftlog.types import ZERO_LOG_ID, InitialState
@@ -119,12 +119,12 @@ def open_disk(
         undo.callback(_close_unless_files_deleted, directory, writable_engines_open_in(directory))
         try:
             log = open_shrinking_if_needed(directory / "log", LOG_TABLES, stamp, map_bytes=map_bytes)
-            state, initial = open_or_renew_state(
+            state, initial = open_or_reset_state(
                 log,
                 directory,
                 damage,
                 partial(_open_and_recover, log, path, of_state, machine, time_ms, map_bytes, config_after, alone),
-                lambda: _renew_state(path, of_state, machine, map_bytes),
+                lambda: _replace_with_empty_state(path, of_state, machine, map_bytes),
             )
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
             why = "Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it"
@@ -166,7 +166,7 @@ def read_recorded_log_fork(directory: Path) -> str:
     return f"before this start, {seen or 'it saw a fork'}"
 
 
-def open_or_renew_state(
+def open_or_reset_state(
     log: Engine,
     directory: Path | None,
     damage: str,
@@ -189,8 +189,8 @@ def open_or_renew_state(
     return state, replace(initial, repaired=(damage, *initial.repaired))
 
 
-def _renew_state(path: Path, stamp: Stamp, machine: StateMachine, map_bytes: int | None) -> None:
-    _set_aside(path)
+def _replace_with_empty_state(path: Path, stamp: Stamp, machine: StateMachine, map_bytes: int | None) -> None:
+    _set_aside_damaged_state(path)
     LmdbEngine.create(path, state_tables(machine.tables), stamp, init_empty_state, map_size_bytes=map_bytes)
 
 
@@ -212,7 +212,7 @@ def _open_and_recover(
     try:
         return state, recover(log, state, time_ms, renewed, config_after, alone, save_cut)
     except _UNUSABLE_STATE_ERRORS:
-        state.close()  # `open_or_renew_state` replaces it. After other errors, `open_disk` decides
+        state.close()  # `open_or_reset_state` replaces it. After other errors, `open_disk` decides
         raise
 
 
@@ -246,7 +246,7 @@ def _check_state_rebuildable(log: Engine, why: str) -> None:
     """Raise `CorruptLog` if an empty state could never be filled: the log is compacted and there is no other peer."""
     try:
         with log.read() as txn:
-            base, membership = read_base(txn)
+            base, membership = read_log_base(txn)
             if base != ZERO_LOG_ID and len(membership.peers) == 1:  # others may have been added since
                 membership = LogView(base, membership, tuple(read_entries(txn))).membership
     except StoreError:
@@ -255,7 +255,7 @@ def _check_state_rebuildable(log: Engine, why: str) -> None:
         raise CorruptLog(f"{why}; no other peer has this state, and the log no longer has its first entries")
 
 
-def _set_aside(path: Path) -> None:
+def _set_aside_damaged_state(path: Path) -> None:
     """Rename a damaged state/, durably. After a crash it has either name, and the next start continues from there."""
     if path.is_dir():
         aside = path.with_name(DAMAGED_STATE_DIR_NAME)

@@ -11,7 +11,7 @@ from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
-from shardkv.places import MANIFEST_FILE, PEER_PATTERN
+from shardkv.places import MANIFEST_FILE, PEER_NAME_GLOB
 from shardkv.user_files import read_toml
 
 MIGRATION_WORK_DIR_NAME = "upgrade.unfinished"
@@ -94,9 +94,9 @@ def refuse_old_peer(directory: Path) -> None:
 def needs_migration(folder: Path) -> bool:
     """Return whether a cluster's directory has settings or data of the first release, or a migration that is not
     finished."""
-    for path in (folder / MANIFEST_FILE, *folder.glob(f"{PEER_PATTERN}.toml")):
+    for path in (folder / MANIFEST_FILE, *folder.glob(f"{PEER_NAME_GLOB}.toml")):
         with suppress(OSError, ValueError):
             if is_old_settings(read_toml(path)):
                 return True
-    peers = (path for path in folder.glob(PEER_PATTERN) if not path.suffix)
+    peers = (path for path in folder.glob(PEER_NAME_GLOB) if not path.suffix)
     return (folder / MIGRATION_WORK_DIR_NAME).exists() or any(map(is_old_peer, peers))

@@ -29,7 +29,7 @@ def followers_short_of_space(node: Node) -> list[int]:
     return sorted(peer for peer, its in role.progress.items() if its.no_space) if isinstance(role, Leader) else []
 
 
-class FollowerWatch:
+class FollowerLagMonitor:
     """The task that watches the followers of a node while it leads."""
 
     def __init__(self, node: Node) -> None:

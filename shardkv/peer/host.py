@@ -27,7 +27,7 @@ from shardkv.peer.metrics import MetricsServer
 from shardkv.peer.open_files import MAX_REDIS_CONNECTIONS, raise_open_file_limit
 from shardkv.peer.ports import builtin_token_roles, listen, log_authors_by_token_id, reword_token_refusal
 from shardkv.peer.raft_replica import RaftReplica, run_replica_with_restarts
-from shardkv.peer.replica import Event, Replica, wall_ms
+from shardkv.peer.replica import PeerLogEvent, Replica, wall_ms
 from shardkv.peer.rescue import copy_deleted_databases_and_fail
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
@@ -42,7 +42,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.systems import need_linux
-from shardkv.wire.methods import METHODS, Dispatch, Methods
+from shardkv.wire.methods import METHODS, Dispatch, MethodTable
 
 
 class Service(Protocol):
@@ -69,8 +69,8 @@ class Service(Protocol):
 MakeService = Callable[[Replica, GroupServer], Service]
 
 
-async def host(
-    replica: Replica, stop: trio.Event, make_service: MakeService | None = None, methods: Methods = METHODS
+async def host_replica(
+    replica: Replica, stop: trio.Event, make_service: MakeService | None = None, methods: MethodTable = METHODS
 ) -> None:
     """Run a replica until `stop` is set, then hand over leadership, write everything to the disk, and close it.
 
@@ -107,7 +107,7 @@ class _Host:
         stop: trio.Event,
         tasks: trio.Nursery,
         make_service: MakeService | None,
-        methods: Methods,
+        methods: MethodTable,
     ) -> None:
         settings = replica.settings
         self._replica = replica
@@ -239,11 +239,11 @@ class _Host:
 
     async def _serve_redis(self, address: Address) -> None:
         need_linux("a Redis port")
-        from shardkv.redis.server import RedisServer, clients_of  # few peers need it
+        from shardkv.redis.server import RedisServer, make_forwarding_clients  # few peers need it
 
         replica, settings = self._replica, self._replica.settings
         redis = RedisServer(
-            lambda *args: clients_of(replica.rpc, replica.controllers(), SystemRandom(), *args),
+            lambda *args: make_forwarding_clients(replica.rpc, replica.controllers(), SystemRandom(), *args),
             wall_ms,
             node=(settings.gid, replica.at_once(self._server.on_requests)),
             access=self._access,
@@ -307,11 +307,15 @@ class _Host:
 
 
 async def run_peer(
-    settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event, hardware: Hardware | None = None
+    settings: PeerSettings,
+    *,
+    on_event: Callable[[PeerLogEvent], None],
+    stop: trio.Event,
+    hardware: Hardware | None = None,
 ) -> None:
     """Run a peer of a shard group until `stop` is set."""
     refuse_if_retired(settings.gid, settings.directory)
     await run_replica_with_restarts(
         lambda **after: RaftReplica(settings, GroupMachine(settings.shards), on_event, hardware=hardware, **after),
-        lambda replica: host(replica, stop, lambda replica, server: AddressReporter(replica)),
+        lambda replica: host_replica(replica, stop, lambda replica, server: AddressReporter(replica)),
     )

@@ -30,7 +30,7 @@ from shardkv.raftlog.group_clock import (
     STORE_TIME_WITH_OTHER_COMMIT,
     GroupClock,
     StoredTime,
-    StoreThreshold,
+    StoreTimeThreshold,
 )
 from shardkv.raftlog.levels import check_level_supported
 from shardkv.raftlog.machine import (
@@ -49,11 +49,11 @@ from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.storage import raise_format_version_to_level, read_group_and_wall_time, write_group_and_wall_time
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, PeerId, Shortage
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
-from shardkv.store.failpoints import durable_step
+from shardkv.store.failpoints import durable_step_failpoints
 
 T = TypeVar("T")
 
-CLIENT_WRITE_FAILPOINTS = durable_step("write", "writes of clients, at a kvsrv")
+CLIENT_WRITE_FAILPOINTS = durable_step_failpoints("write", "writes of clients, at a kvsrv")
 
 MAX_QUEUED_OPERATIONS = 8192
 """The most operations that wait for a commit. Further ones are refused."""
@@ -132,10 +132,10 @@ class KvServer:
         """See `ReplicatedStateMachine.time_ms`."""
         return self._clock.time_ms()
 
-    def _time_to_store(self, threshold: StoreThreshold) -> StoredTime | None:
+    def _time_to_store(self, threshold: StoreTimeThreshold) -> StoredTime | None:
         return self._clock.take_time_to_store(threshold) if self._level >= features.KVSRV_STORED_CLOCK else None
 
-    def _store_time(self, threshold: StoreThreshold) -> None:
+    def _store_time(self, threshold: StoreTimeThreshold) -> None:
         """Store the clock in a commit of its own, if a key is waiting to expire and the stored time is off by more than
         the threshold `threshold`."""
         if self._alarm is not None and (stored := self._time_to_store(threshold)) is not None:

@@ -13,7 +13,7 @@ from shardkv.machine.kv_machine import VersionedMachine, kvsrv_tables
 from shardkv.peer.disk import open_shrinking_if_needed
 from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.open_databases import OpenDatabases
-from shardkv.peer.replica import Event, Replica, ShardConfigReader, wall_ms
+from shardkv.peer.replica import PeerLogEvent, Replica, ShardConfigReader, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog.storage import level_of_format_version, raise_format_version_to_level
@@ -46,7 +46,7 @@ class KvsrvReplica(Replica):
         self,
         settings: PeerSettings,
         machine: VersionedMachine,
-        on_event: Callable[[Event], None],
+        on_event: Callable[[PeerLogEvent], None],
         config_of: ShardConfigReader,
         *,
         shrink_from: float = 0.0,

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from shardkv.peer.rescue_marker import databases_already_put_back, is_source_of_rescued_copy
 from shardkv.places import UNFINISHED_RESCUE_PREFIX
-from shardkv.store.data_file import check_pages, table_names
+from shardkv.store.data_file import check_meta_and_length, table_names
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -29,7 +29,7 @@ _LEFTOVER_NAME_PATTERN = re.compile(
 )
 
 
-def move_aside(database: Path) -> Path:
+def rename_to_leftover(database: Path) -> Path:
     """Durably rename `database` to an unused leftover name, and return its new path."""
     places = (database.with_suffix(f"{_LEFTOVER_SUFFIX}{number}") for number in count(1))
     place = next(place for place in places if not os.path.lexists(place))
@@ -54,15 +54,15 @@ def delete_leftovers_already_copied(directory: Path) -> None:
             and is_source_of_rescued_copy(directory, database.name, leftover)
             and not has_writer(leftover)
         ]
-        if sources and all(map(_is_sound, installed)):
+        if sources and all(map(_has_intact_records, installed)):
             for source in sources:
                 _delete(source)
 
 
-def _is_sound(database: Path) -> bool:
+def _has_intact_records(database: Path) -> bool:
     """Return whether an unused database has all its records, with right checksums. Raises `StoreError` or `OSError`."""
     tables = sorted(set[str]().union(*table_names(database)))
-    if not tables or check_pages(database) is not None:
+    if not tables or check_meta_and_length(database) is not None:
         return False
     with closing(LmdbEngine.open_readonly(database, tables, lock=False, check=False)) as engine:
         return all(payload is not None for table in tables for _, payload in engine.salvage(table))
@@ -75,7 +75,7 @@ def _delete(leftover: Path) -> None:
         leftover.rmdir()
 
 
-def list_leftovers(directory: Path) -> dict[str, int]:
+def leftover_bytes_by_name(directory: Path) -> dict[str, int]:
     """Return the bytes that each leftover takes on the disk, by name.
 
     Unfinished copies of earlier rescues count too, and so do the folders that the documented manual recovery creates.

@@ -18,7 +18,14 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, pack_membership, unpack_log_id, unpack_membership
+from shardkv.raftlog.codec import (
+    INT_LIMIT,
+    CodecError,
+    checked_array,
+    pack_membership,
+    unpack_log_id,
+    unpack_membership,
+)
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -29,7 +36,7 @@ from shardkv.wire.codes import Code, is_unknown_method
 from shardkv.wire.limits import checked_int
 from shardkv.wire.methods import checked_address
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import code_in, reason_in, reply_array
+from shardkv.wire.replies import code_in, decode_reply_array, reason_in
 
 PEER_REPLY_TIMEOUT_S = 1.0
 """The timeout for a peer's reply when another peer asks it for the members."""
@@ -69,13 +76,13 @@ def decode_members(fields: Any) -> GroupMembers:
     peer, commit, membership, rows = checked_array(fields, 4)
     addresses, reached = {}, set()
     for number, address, connected in (checked_array(row, 3) for row in checked_array(rows)):
-        addresses[checked_int(number, 0, MAX_INT, "a peer")] = checked_address(address)
+        addresses[checked_int(number, 0, INT_LIMIT, "a peer")] = checked_address(address)
         reached |= {number} if connected is True else set()
-    numbers = checked_int(peer, 0, MAX_INT, "a peer"), checked_int(commit, 0, MAX_INT, "an index")
+    numbers = checked_int(peer, 0, INT_LIMIT, "a peer"), checked_int(commit, 0, INT_LIMIT, "an index")
     return GroupMembers(*numbers, unpack_membership(membership), addresses, frozenset(reached))
 
 
-async def members_at(
+async def ask_peers_for_members(
     rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = PEER_REPLY_TIMEOUT_S
 ) -> dict[str, GroupMembers]:
     """Ask a group's peers at these addresses for the members, all at once. Return the answers by address.
@@ -85,7 +92,7 @@ async def members_at(
 
     async def ask(address: str) -> None:
         with suppress(CallFailed, CodecError):
-            reply = reply_array(await rpc.call(address, Method.PEER_MEMBERS, [], gid=gid, timeout_s=timeout_s))
+            reply = decode_reply_array(await rpc.call(address, Method.PEER_MEMBERS, [], gid=gid, timeout_s=timeout_s))
             if code_in(reply) is Code.OK:
                 found[address] = decode_members(reply[1:])
 
@@ -128,7 +135,7 @@ async def _crawl_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> dict
     to_ask = list(seeds)
     while to_ask:
         asked.update(to_ask)
-        answers |= await members_at(rpc, gid, to_ask, FIND_MEMBERS_TIMEOUT_S)
+        answers |= await ask_peers_for_members(rpc, gid, to_ask, FIND_MEMBERS_TIMEOUT_S)
         named = {address for answer in answers.values() for address in answer.addresses.values()}
         to_ask = sorted(named - asked)
     return answers
@@ -162,7 +169,7 @@ async def _request_change(
         reply = await caller.call(method, args[:2], deadline_s=deadline_s, late_s=MEMBER_CHANGE_RESEND_S)
     if code_in(reply) is Code.OK:
         with suppress(CodecError):
-            incarnation = checked_int(reply[2], 1, MAX_INT, "an incarnation") if reply[2:] else None
+            incarnation = checked_int(reply[2], 1, INT_LIMIT, "an incarnation") if reply[2:] else None
             return unpack_log_id(checked_array(reply[:2], 2)[1]), incarnation
     raise Refused(NEEDS_UPGRADE_TEXT if is_unknown_method(reason_in(reply)) else reason_in(reply))
 

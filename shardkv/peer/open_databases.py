@@ -15,8 +15,8 @@ from pathlib import Path
 import trio
 
 from shardkv.peer.disk import PeerEngine
-from shardkv.peer.leftovers import list_leftovers
-from shardkv.peer.rescue_marker import fingerprint, write_marker
+from shardkv.peer.leftovers import leftover_bytes_by_name
+from shardkv.peer.rescue_marker import file_fingerprint, write_marker
 from shardkv.places import RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX
 from shardkv.store.directory import device_and_inode_at, sync_directory
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -42,8 +42,8 @@ class OpenDatabases:
         return any(engine.files.has_lost_locks() for engine in self._engines)
 
     def leftovers(self) -> dict[str, int]:
-        """See `list_leftovers`."""
-        return list_leftovers(self.directory) if self._engines else {}
+        """See `leftover_bytes_by_name`."""
+        return leftover_bytes_by_name(self.directory) if self._engines else {}
 
     async def copy(self) -> Path:
         """Copy the databases, even deleted ones, into a new folder in the peer's directory, and return that folder.
@@ -55,7 +55,7 @@ class OpenDatabases:
         if not os.path.lexists(target):
             self._own_copies.add(target)
         # Before the copy, so that a source which changes in any way from now on no longer counts as its source.
-        sources = {engine.path.name: fingerprint(os.fstat(engine.files.data)) for engine in self._engines}
+        sources = {engine.path.name: file_fingerprint(os.fstat(engine.files.data)) for engine in self._engines}
         written = await trio.to_thread.run_sync(
             copy_databases, self._engines, unfinished, target, abandon_on_cancel=True
         )

@@ -17,13 +17,13 @@ from itertools import filterfalse
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.initial_copy import InitialCopyDetector
-from shardkv.peer.past_format import FrameKind, compute_checkpoint, frame
+from shardkv.peer.past_format import FrameKind, compute_checkpoint, encode_frame
 from shardkv.raftlog.codec import pack_entry
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.overlay import Layers
-from shardkv.store.segments import Files, Segments
+from shardkv.store.segments import SegmentFiles, SegmentWriter
 from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES
 
 MIN_FREE_DISK_BYTES = 4 * DISK_ALARM_THRESHOLD_BYTES
@@ -39,12 +39,12 @@ class UndoLogWriter:
     """The writer of one peer's undo log, past/. It covers the state machine's `tables`, and keeps at most `budget`
     bytes."""
 
-    def __init__(self, files: Files, tables: Sequence[str], budget: int) -> None:
+    def __init__(self, files: SegmentFiles, tables: Sequence[str], budget: int) -> None:
         self.budget = budget
         self.problem = ""
         """Why the last flush was not recorded; "" if it was."""
         self._files, self._tables = files, tables
-        self._segments: Segments | None = None
+        self._segments: SegmentWriter | None = None
         self._initial_copy: InitialCopyDetector | None = None
         self._lock = threading.Lock()
 
@@ -62,9 +62,9 @@ class UndoLogWriter:
         segments = self._segments
         return 0 if segments is None else segments.size_bytes
 
-    def _files_and_budget(self, needed_bytes: int = 0) -> tuple[Segments, int]:
+    def _files_and_budget(self, needed_bytes: int = 0) -> tuple[SegmentWriter, int]:
         """Return the files, and how large they may be now."""
-        segments = self._segments = self._segments or Segments(self._files)
+        segments = self._segments = self._segments or SegmentWriter(self._files)
         return segments, min(
             self.budget, segments.size_bytes + self._files.free_bytes() - MIN_FREE_DISK_BYTES - needed_bytes
         )
@@ -114,13 +114,13 @@ class UndoLogWriter:
         return "the disk is short of space" if room < self.budget else "one flush was larger than past_bytes"
 
     def _frames_before_flush(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> Iterator[bytes]:
-        yield frame(FrameKind.BEGIN, compute_checkpoint(txn, self._tables))
+        yield encode_frame(FrameKind.BEGIN, compute_checkpoint(txn, self._tables))
         packed, size = [], 0
         for entry in entries:
             packed.append(pack_entry(entry))
             size += len(entry.data)
             if size >= TARGET_FRAME_BYTES or len(packed) >= MAX_FRAME_ITEMS or entry is entries[-1]:
-                yield frame(FrameKind.ENTRIES, packed)
+                yield encode_frame(FrameKind.ENTRIES, packed)
                 packed, size = [], 0
         yield from _old_row_frames_from_disk(txn, "meta", [b"applied", b"time"])
         for table, layer in changes.items():
@@ -130,7 +130,7 @@ class UndoLogWriter:
             yield from _cached_row_frames(table, keys, list(map(layer.old.__getitem__, keys)))
 
     def _frames_after_flush(self, txn: ReadTxn) -> Iterator[bytes]:
-        yield frame(FrameKind.END, compute_checkpoint(txn, self._tables))
+        yield encode_frame(FrameKind.END, compute_checkpoint(txn, self._tables))
 
 
 def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
@@ -139,7 +139,7 @@ def _cached_row_frames(table: str, keys: list[bytes], payloads: list[bytes | Non
     size = sum(map(len, filter(None, payloads)))
     step = min(MAX_FRAME_ITEMS, 1 + len(keys) * TARGET_FRAME_BYTES // (size + 1))
     for first in range(0, len(keys), step):
-        yield frame(FrameKind.ROWS, [table, keys[first : first + step], payloads[first : first + step]])
+        yield encode_frame(FrameKind.ROWS, [table, keys[first : first + step], payloads[first : first + step]])
 
 
 def _old_row_frames_from_disk(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
@@ -147,7 +147,7 @@ def _old_row_frames_from_disk(txn: ReadTxn, table: str, keys: list[bytes]) -> It
     done = 0
     while done < len(keys):
         payloads = _read_old_rows_for_frame(txn, table, keys[done : done + MAX_FRAME_ITEMS])
-        yield frame(FrameKind.ROWS, [table, keys[done : done + len(payloads)], payloads])
+        yield encode_frame(FrameKind.ROWS, [table, keys[done : done + len(payloads)], payloads])
         done += len(payloads)
 
 

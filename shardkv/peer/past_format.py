@@ -33,7 +33,7 @@ from shardkv.raftlog.storage import read_applied, read_last_applied_time, read_l
 from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.engine import ReadTxn
 from shardkv.store.records import prefix_stop
-from shardkv.store.segments import Files
+from shardkv.store.segments import SegmentFiles
 
 PAST_DIR_NAME = "past"
 """The folder of the past, inside the peer's directory."""
@@ -74,7 +74,7 @@ def compute_checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
     return Checkpoint(applied, read_last_applied_time(txn), blake2b(dumps(parts), digest_size=16).digest())
 
 
-def frame(kind: FrameKind, value: Any) -> bytes:
+def encode_frame(kind: FrameKind, value: Any) -> bytes:
     """Encode one frame."""
     # It copies long data only once.
     payload = dumps_interrupt_safe(value) if kind is FrameKind.ENTRIES else dumps(value)
@@ -112,17 +112,17 @@ class FlushUndoRecord(NamedTuple):
             yield table, list(zip(keys, payloads, strict=True))
 
 
-def undo_records_leading_to(files: Files, state: Checkpoint) -> Iterator[FlushUndoRecord]:
+def undo_records_leading_to(files: SegmentFiles, state: Checkpoint) -> Iterator[FlushUndoRecord]:
     """Yield the undo records that lead up to `state` without a gap, newest first. Raises `OSError`."""
     for number in reversed(files.sizes()):
         with suppress(FileNotFoundError):  # a running peer has deleted it
-            for piece in reversed(list(_parse_flushes(files.read(number)))):
+            for piece in reversed(list(_parse_undo_records(files.read(number)))):
                 if piece.after == state and piece.before.at <= state.at:
                     state = piece.before
                     yield piece
 
 
-def find_corrupt_file_numbers(files: Files) -> Iterator[int]:
+def find_corrupt_file_numbers(files: SegmentFiles) -> Iterator[int]:
     """Yield the numbers of the files with a corrupt frame. Raises `OSError`."""
     for number in files.sizes():
         with suppress(FileNotFoundError):
@@ -147,7 +147,7 @@ def _parse_frames(data: bytes) -> Iterator[tuple[int, bytes | None]]:
             yield kind, None
 
 
-def _parse_flushes(data: bytes) -> Iterator[FlushUndoRecord]:
+def _parse_undo_records(data: bytes) -> Iterator[FlushUndoRecord]:
     """Yield the undamaged pieces of one file."""
     frames: list[tuple[int, bytes]] = []
     for kind, payload in _parse_frames(data):

@@ -13,10 +13,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.peer.leftovers import delete_leftovers_already_copied, move_aside
+from shardkv.peer.leftovers import delete_leftovers_already_copied, rename_to_leftover
 from shardkv.peer.rescue_marker import DATABASE_KINDS, manual_restore_advice, marked_databases
 from shardkv.places import rescued_copies
-from shardkv.raftlog.storage import LOG_TABLES, read_hard, read_start_count
+from shardkv.raftlog.storage import LOG_TABLES, read_hard_state, read_start_count
 from shardkv.raftlog.types import LogId, PeerId
 from shardkv.store.directory import DATA_FILE, InUse, has_writer, is_mount_point, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, StoreError
@@ -36,7 +36,7 @@ class LogProgress(NamedTuple):
     @classmethod
     def read(cls, log: ReadTxn) -> LogProgress:
         """Read the progress of a log/ from the transaction `log`. Raises `StoreError`."""
-        hard = read_hard(log)
+        hard = read_hard_state(log)
         return cls(read_start_count(log), hard.term, hard.vote, hard.highest)
 
     def is_at_or_after(self, other: LogProgress) -> bool:
@@ -77,7 +77,7 @@ def find_disk(directory: Path) -> FoundDisk:
     if any(map(has_writer, in_place.values())):
         return FoundDisk(in_place, refusal=refusal)
     with suppress(StoreError, OSError):
-        present, saved = _read_progress(directory / "log"), _progress_of_copies(directory, copies)
+        present, saved = _read_progress(directory / "log"), _read_progress_of_copies(directory, copies)
         if all(map(present.is_at_or_after, saved)):
             # If it equals a copy, it is not newer, and the general refusal stands.
             if present not in saved:
@@ -93,10 +93,12 @@ def _put_back_refusal(directory: Path, marked: Mapping[str, Path]) -> str:
     """Say why the marked databases may not replace those in the directory; "" if they may."""
     # A rival is a database that occupies the place of a marked one. A marked database that an interrupted start has
     # moved there already is not a rival.
-    rivals = [kind for kind, path in marked.items() if path.parent != directory and _has_file(directory / kind)]
+    rivals = [
+        kind for kind, path in marked.items() if path.parent != directory and _may_have_data_file(directory / kind)
+    ]
     # The copy of a kvsrv has only state/. Only the promises in two log/ show which disk is newer. A log/ in the
     # directory is no rival of such a copy, but is of some other disk, and must not be paired with this state/.
-    if "log" not in marked and (rivals or _has_file(directory / "log")):
+    if "log" not in marked and (rivals or _may_have_data_file(directory / "log")):
         return "a server without a log cannot tell whether the copy is newer than the files in its place"
     # A state/ holds no promises, so an unreadable one is no objection.
     with suppress(StoreError, OSError):
@@ -119,7 +121,7 @@ def _log_replacement_refusal(present: Path, rescued: Path) -> str:
     return ""
 
 
-def _has_file(database: Path) -> bool:
+def _may_have_data_file(database: Path) -> bool:
     """Return False only if the database certainly has no data file."""
     try:
         (database / DATA_FILE).lstat()
@@ -139,7 +141,7 @@ def _read_progress(log: Path) -> LogProgress:
         return LogProgress.read(txn)
 
 
-def _progress_of_copies(directory: Path, copies: Sequence[Path]) -> list[LogProgress]:
+def _read_progress_of_copies(directory: Path, copies: Sequence[Path]) -> list[LogProgress]:
     """Read the promises of each copy. Raises `StoreError` unless they can be compared with those of the directory's
     log/."""
     if any(_database_peer_identity(copy / "log") != _database_peer_identity(directory / "log") for copy in copies):
@@ -168,7 +170,7 @@ def put_back_rescued_copy(directory: Path) -> str:
         _require_movable(path, disk.copy)
 
     # log/ leaves first and arrives last. No peer starts without one, so none ever starts from a mix of old and new.
-    leftovers = [move_aside(path) for path in in_the_way]
+    leftovers = [rename_to_leftover(path) for path in in_the_way]
     for kind in reversed(kinds):  # `DATABASE_KINDS` begins with "log"
         (disk.copy / kind).rename(directory / kind)
         sync_directory(directory)

@@ -21,11 +21,11 @@ from shardkv.peer.admin import answer_add_or_remove_member, answer_replace, answ
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S, read_recorded_log_fork, record_log_fork
 from shardkv.peer.exports import PreCompactionExporter
-from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerWatch, followers_short_of_space
+from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerLagMonitor, followers_short_of_space
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.members import GroupMembers, decode_members
 from shardkv.peer.past import UndoLogWriter
-from shardkv.peer.replica import Event, Replica, ShardConfigReader
+from shardkv.peer.replica import PeerLogEvent, Replica, ShardConfigReader
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ROLLED_BACK_NOTE, WRITES_LOST_HEALTH_PREFIX, ReplicaStatus
 from shardkv.raftlog import incarnations
@@ -60,7 +60,7 @@ from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import code_in, level_in, reply_array
+from shardkv.wire.replies import code_in, decode_reply_array, level_in
 
 MAX_LAG_TO_COUNT_CAUGHT_UP_S = 0.5
 """The time within which a follower must apply what its leader has committed, to count as caught up."""
@@ -117,7 +117,7 @@ def raft_config(settings: PeerSettings) -> RaftConfig:
     )
 
 
-def health(node: Node, shortage: str = "") -> str:
+def health_text(node: Node, shortage: str = "") -> str:
     """Return "ok", or the first reason why the peer is limited. `shortage` is what the peer says about its own disk."""
     state = node.core.state
     comparison = node.comparison
@@ -168,7 +168,7 @@ class RaftReplica(Replica):
         self,
         settings: PeerSettings,
         machine: VersionedMachine,
-        on_event: Callable[[Event], None],
+        on_event: Callable[[PeerLogEvent], None],
         config_of: ShardConfigReader = lambda view: None,
         *,
         damage: str = "",
@@ -225,7 +225,7 @@ class RaftReplica(Replica):
         self.envelopes = self.node.at_once(self.node.deliver)
         self.level = GroupLevelControl(self.node, lambda peer: self._offered(peer))
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
-        self._followers = FollowerWatch(self.node)
+        self._followers = FollowerLagMonitor(self.node)
         self._forming = Formation(self.node, disk_ids, self._ask_disk_ids)
         self._members = AddressBookMembershipSync(
             settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
@@ -252,7 +252,7 @@ class RaftReplica(Replica):
         transport.on_trouble, transport.address = self.call_trouble, self.book.peers[settings.peer]
         return transport
 
-    def _recovered_event(self, initial: InitialState) -> Event:
+    def _recovered_event(self, initial: InitialState) -> PeerLogEvent:
         """Describe what the start has found, except for the configuration."""
         with self.engines[-1].read() as txn:
             _, _, state_hash = read_applied(txn)
@@ -337,7 +337,7 @@ class RaftReplica(Replica):
             return ""
         try:
             at = self.address_of(state.leader or 0) or ""
-            reply = reply_array(
+            reply = decode_reply_array(
                 await self.rpc.call(at, Method.PEER_MEMBERS, [], gid=gid, timeout_s=FORMATION_REPLY_TIMEOUT_S)
             )
             if code_in(reply) is Code.BAD_REQUEST:  # a peer of 0.1.0 does not know the method
@@ -427,7 +427,7 @@ class RaftReplica(Replica):
             "pending_bytes": status.pending_bytes,
             "requests_sent": self._transport.requests_sent + self.rpc.requests_sent,
             "messages_sent": self._transport.messages_sent + self.rpc.requests_sent,
-            "health": health(node, self.shortage),
+            "health": health_text(node, self.shortage),
             "diverged": {str(peer): list(at) for peer, at in node.comparison.diverged.items()},
             "agreed": list(node.comparison.agreed),
             "recover_to": None if status.recover_to is None else list(status.recover_to),
@@ -478,7 +478,7 @@ class RaftReplica(Replica):
         ask = partial(
             self.rpc.call, self.address_of(peer) or "", args=[], gid=settings.gid, timeout_s=FORMATION_REPLY_TIMEOUT_S
         )
-        if code_in(info := reply_array(await ask(Method.PEER_INFO))) is not Code.OK:
+        if code_in(info := decode_reply_array(await ask(Method.PEER_INFO))) is not Code.OK:
             return []  # it has no disk yet, and so no level
         theirs, ours = level_in(info), self.level.committed()
         answer = checked_array(await ask(Method.PEER_DISK_IDS))[1:]
@@ -533,7 +533,7 @@ class RaftReplica(Replica):
                 bool(node.core.state.forked) or node.is_blocked() or (node.core.short_of_space() and not self.shortage)
             )
             if now and not before:
-                self.trouble(health(node))
+                self.trouble(health_text(node))
             before = now
 
     async def stop(self) -> None:

@@ -48,7 +48,7 @@ from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.directory import sync_file
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 
-Event = dict[str, Any]
+PeerLogEvent = dict[str, Any]
 """Something that happened to a peer, for its log. `shardkv.tools.serve` lists the kinds."""
 ShardConfigReader = Callable[[ReadTxn], Any]
 """A function that reads the configuration from a controller's state, for the event `recovered`."""
@@ -59,7 +59,7 @@ FATAL_LOG_TIMEOUT_S = 1.0
 """Time allowed to write the final error."""
 
 
-def die(name: str, on_event: Callable[[Event], None], error: BaseException) -> None:
+def die(name: str, on_event: Callable[[PeerLogEvent], None], error: BaseException) -> None:
     """End the process now. After a failed commit the peer must not answer or try again. The process ends even if the
     error cannot be written, for example because the log file is on the disk that hangs."""
     last = threading.Timer(FATAL_LOG_TIMEOUT_S, os._exit, (FATAL_EXIT_CODE,))
@@ -98,7 +98,9 @@ class Replica(ABC):
     boot: int | None = None
     """How often the peer has started."""
 
-    def __init__(self, settings: PeerSettings, machine: VersionedMachine, on_event: Callable[[Event], None]) -> None:
+    def __init__(
+        self, settings: PeerSettings, machine: VersionedMachine, on_event: Callable[[PeerLogEvent], None]
+    ) -> None:
         self.settings = settings
         self.machine = machine
         self.on_event = on_event

@@ -20,7 +20,7 @@ import trio
 from shardkv.errors import flatten_exception_group
 from shardkv.peer.disk import record_log_fork
 from shardkv.peer.open_databases import OpenDatabases
-from shardkv.peer.replica import Event, Replica
+from shardkv.peer.replica import PeerLogEvent, Replica
 from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.waiting import NotServingStandIn
@@ -50,11 +50,13 @@ async def copy_deleted_databases_and_fail(replica: Replica, gone: list[str]) -> 
 
     for writer, _ in replica.writers:
         writer.close()
-    await _rescue(replica.settings, replica.on_event, gone, copy, replica.close)
+    await _rescue_and_fail(replica.settings, replica.on_event, gone, copy, replica.close)
 
 
 @asynccontextmanager
-async def rescuing_after_errors(settings: PeerSettings, on_event: Callable[[Event], None]) -> AsyncIterator[None]:
+async def rescuing_after_errors(
+    settings: PeerSettings, on_event: Callable[[PeerLogEvent], None]
+) -> AsyncIterator[None]:
     """Run a peer in this block. If it fails while it has deleted files open, copy these before it ends, as
     `copy_deleted_databases_and_fail` does.
 
@@ -73,12 +75,12 @@ async def rescuing_after_errors(settings: PeerSettings, on_event: Callable[[Even
             for engine in engines:
                 engine.close()
 
-        await _rescue(settings, on_event, gone, databases.copy, close)
+        await _rescue_and_fail(settings, on_event, gone, databases.copy, close)
 
 
-async def _rescue(
+async def _rescue_and_fail(
     settings: PeerSettings,
-    on_event: Callable[[Event], None],
+    on_event: Callable[[PeerLogEvent], None],
     gone: list[str],
     copy: Callable[[], Awaitable[Path]],
     close: Callable[[], None],
@@ -89,7 +91,7 @@ async def _rescue(
     async with trio.open_nursery() as ports:
         with suppress(CannotListen):  # the copy matters more
             await waiting.open(ports)
-        folder = await _retry(copy, settings.directory, waiting, cause)
+        folder = await _copy_until_success(copy, settings.directory, waiting, cause)
         close()  # at once, because the copy was there a moment ago
         outcome = f"{settings.directory} is gone: No such file or directory"
         if folder is not None:
@@ -98,7 +100,7 @@ async def _rescue(
     raise StoreError(outcome)
 
 
-async def _retry(
+async def _copy_until_success(
     copy: Callable[[], Awaitable[Path]], directory: Path, waiting: NotServingStandIn, cause: str
 ) -> Path | None:
     """Retry `copy` until it succeeds. Return its folder, or None if the peer's whole directory is gone.

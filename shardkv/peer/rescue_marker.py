@@ -23,7 +23,7 @@ DATABASE_KINDS = ("log", "state")
 _MARKER_BYTES_MAX = 512
 
 
-def fingerprint(status: os.stat_result) -> str:
+def file_fingerprint(status: os.stat_result) -> str:
     """Return a string that distinguishes a file from its copies and from its own later states: its inode and change
     time.
 
@@ -33,10 +33,10 @@ def fingerprint(status: os.stat_result) -> str:
     return f"{status.st_ino}:{status.st_ctime_ns}"
 
 
-def _fingerprint(path: Path) -> str | None:
+def _fingerprint_if_exists(path: Path) -> str | None:
     """Return the fingerprint of the file at this path, or None if it is missing."""
     try:
-        return fingerprint(path.lstat())
+        return file_fingerprint(path.lstat())
     except (FileNotFoundError, NotADirectoryError):
         return None
 
@@ -48,11 +48,16 @@ def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
     files = {kind: copy / kind / DATA_FILE for kind in DATABASE_KINDS if (copy / kind).is_dir()}
     for path in (*files.values(), copy):
         sync_file(path)  # a change time must survive a power cut too
-    fingerprints = {kind: _fingerprint(file) for kind, file in files.items()}
+    fingerprints = {kind: _fingerprint_if_exists(file) for kind, file in files.items()}
     marker = copy.parent / PUT_BACK_MARKER_FILE
     marker.unlink(missing_ok=True)
     with chown_new_paths_like_parent(marker), marker.open("x", encoding="ascii") as stream:
-        record = {"copy": copy.name, "folder": _fingerprint(copy), "files": fingerprints, "sources": sources or {}}
+        record = {
+            "copy": copy.name,
+            "folder": _fingerprint_if_exists(copy),
+            "files": fingerprints,
+            "sources": sources or {},
+        }
         json.dump(record, stream)
     sync_file(marker)
     sync_directory(copy.parent)
@@ -80,7 +85,7 @@ def marked_databases(copy: Path) -> dict[str, Path]:
                 # a database out changes that folder too. Then this database shows that no peer has run.
                 is_half_back = any(path.parent != copy for path in databases.values())
                 is_complete = all(kind in files for kind in DATABASE_KINDS if (copy / kind).exists())
-                if is_complete and (is_half_back or _fingerprint(copy) == folder):
+                if is_complete and (is_half_back or _fingerprint_if_exists(copy) == folder):
                     return databases
     return {}
 
@@ -101,7 +106,7 @@ def is_source_of_rescued_copy(directory: Path, kind: str, database: Path) -> boo
     with suppress(OSError, ValueError):
         match _read_marker(directory):
             case {"sources": {**sources}} if kind in sources:
-                return (found := _fingerprint(database / DATA_FILE)) is not None and found == sources[kind]
+                return (found := _fingerprint_if_exists(database / DATA_FILE)) is not None and found == sources[kind]
     return False
 
 
@@ -116,7 +121,7 @@ def _find_marked_database(copy: Path, kind: str, marked: object) -> Path:
     """Find a marked database, which an interrupted start may have moved already. Raises `FileNotFoundError`."""
     path = copy / kind if (copy / kind).exists() else copy.parent / kind
     was_opened = (path / OWNER_FILE).exists()
-    if was_opened or marked is None or _fingerprint(path / DATA_FILE) != marked:
+    if was_opened or marked is None or _fingerprint_if_exists(path / DATA_FILE) != marked:
         raise FileNotFoundError(path)
     return path
 

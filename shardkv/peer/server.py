@@ -42,15 +42,15 @@ from shardkv.store.engine import ReadTxn
 from shardkv.store.failpoints import failpoint
 from shardkv.wire.codes import Code, error
 from shardkv.wire.limits import WATCH_LONG_POLL_S
-from shardkv.wire.methods import METHODS, Dispatch, Methods
+from shardkv.wire.methods import METHODS, Dispatch, MethodTable
 from shardkv.wire.protocol import Expire, Method, encode_command
-from shardkv.wire.replies import code_in, idle_watch_position_in, reply_array
+from shardkv.wire.replies import code_in, decode_reply_array, idle_watch_position_in
 
 REPLY_FAILPOINT = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 # Python 3.11 takes long to find the member of an enum.
-_GET, _WRITE, _MOVE, _READ_SHARD = Method.GET, Method.WRITE, Method.MOVE, Method.READ_SHARD
-_READ_LIVE = Method.READ_LIVE
+_GET_METHOD, _WRITE_METHOD, _MOVE_METHOD, _READ_SHARD_METHOD = Method.GET, Method.WRITE, Method.MOVE, Method.READ_SHARD
+_READ_LIVE_METHOD = Method.READ_LIVE
 _DISPATCH_READ, _DISPATCH_READ_ANYWHERE, _DISPATCH_WRITE, _DISPATCH_WATCH = (
     Dispatch.READ,
     Dispatch.READ_ANYWHERE,
@@ -83,7 +83,7 @@ class GroupServer:
         extra: Callable[[Call], None] = refuse_unknown_method,
         authors: Mapping[bytes, bytes] | None = None,
         *,
-        methods: Methods = METHODS,
+        methods: MethodTable = METHODS,
         log: FailureLogger | None = None,
     ) -> None:
         self._checker = ArgumentChecker(self._serve, methods, log)
@@ -110,7 +110,7 @@ class GroupServer:
         """Return the reply for a page of a move or backup. If it is OK and this peer is busy with clients, append a
         flag that asks the caller to pause."""
         is_busy = self.group.time_ms() - self._served_ms[0] < BUSY_WINDOW_MS
-        return [*items, 1] if is_busy and (items := reply_array(reply))[0] == _OK else reply
+        return [*items, 1] if is_busy and (items := decode_reply_array(reply))[0] == _OK else reply
 
     def _shard_page(self, call: Call, reply: list[Any]) -> Any:
         _, _, after, _ = call.args
@@ -165,19 +165,19 @@ class GroupServer:
                     self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
                 elif type(found) is not list:
                     call.reply(self._failed_read_reply(found))
-                elif call.method == _READ_LIVE:
+                elif call.method == _READ_LIVE_METHOD:
                     call.reply(self.page_reply(found))
                 elif not anywhere:
                     if found[0] != _WRONG_GROUP:
                         self._count_served()
                     call.reply(found)
                 else:
-                    call.reply(self._shard_page(call, found) if call.method == _READ_SHARD else found)
+                    call.reply(self._shard_page(call, found) if call.method == _READ_SHARD_METHOD else found)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)
 
         anywhere = call.row.way is _DISPATCH_READ_ANYWHERE
-        self.group.when_readable(read, answer, early=call.method == _GET, anywhere=anywhere, caller=call.request)
+        self.group.when_readable(read, answer, early=call.method == _GET_METHOD, anywhere=anywhere, caller=call.request)
 
     def _expire_first(self, call: Call, again: Callable[[Call], None]) -> None:
         """Submit an EXPIRE for the keys that are due, and then call `again(call)`. All reads that wait share one log
@@ -262,7 +262,7 @@ class GroupServer:
     def _write(self, call: Call) -> None:
         operation = call.args[0]
         # The `PermissionFilter` checks only the method. Without this, a token that may write could move shards.
-        if call.method == _WRITE and self.machine.moves_shards(operation.command):
+        if call.method == _WRITE_METHOD and self.machine.moves_shards(operation.command):
             call.reply(error(Code.BAD_REQUEST, "a command that moves shards is sent as MOVE"))
             return
 
@@ -274,7 +274,7 @@ class GroupServer:
                 if self._debt.rows >= TTL_WRITES_PER_EXTRA_EXPIRE and isinstance(outcome, Applied):
                     self._propose_owed_expires(outcome.at.term)
                 body = self.encode(outcome)
-                if call.method == _WRITE:
+                if call.method == _WRITE_METHOD:
                     # Only an applied write has an encoded reply. One that met a frozen shard must not slow the move.
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
                         self._count_served()
@@ -289,7 +289,7 @@ class GroupServer:
         request = call.request
         operation.token = ANONYMOUS_AUTHOR if self._authors is None else self._authors.get(request.token, request.token)
         # A step of a move has no session, but may be repeated. So its repeats may share one log entry.
-        self.group.submit(operation, reply, idempotent=call.method == _MOVE)
+        self.group.submit(operation, reply, idempotent=call.method == _MOVE_METHOD)
 
     def encode(self, outcome: OperationOutcome) -> Any:
         """Return the reply for the outcome of a write."""

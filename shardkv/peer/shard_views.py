@@ -26,7 +26,7 @@ from shardkv.raftlog.machine import NotLeader
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.storage import read_applied
 from shardkv.store.engine import ReadTxn
-from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.codes import Code, bad_request_reply, error
 from shardkv.wire.protocol import Method
 
 VIEW_IDLE_TIMEOUT_S = 15.0
@@ -81,7 +81,7 @@ class ShardViews:
         try:
             call.start(tasks, self._open, call, self._machine.checked_shard(self._node.view, shard), ticket)
         except CodecError as problem:
-            call.reply(bad_request(problem))
+            call.reply(bad_request_reply(problem))
 
     async def _open(self, call: Call, shard: int, ticket: bytes) -> None:
         refusal: list[Any] | None = error(Code.LATER)

@@ -66,7 +66,7 @@ def further_failures_tolerated(voters: int, working: int) -> int:
     return working - (voters // 2 + 1)
 
 
-class Levels(TypedDict):
+class VersionAndLevels(TypedDict):
     """The program version and the feature levels that a peer reports, which an upgrade needs."""
 
     version: str
@@ -77,7 +77,7 @@ class Levels(TypedDict):
     """The highest feature level that the peer's program supports."""
 
 
-class PeerInfo(Levels):
+class PeerInfo(VersionAndLevels):
     """Who a peer is: the reply to PEER_INFO."""
 
     name: str
@@ -212,7 +212,7 @@ class PeerStatus(BriefStatus):
     """The rows of STATUS (`shardkv.wire.protocol`)."""
 
 
-LEVELS_OF_OLD_PEERS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}
+LEVELS_OF_OLD_PEERS: VersionAndLevels = {"version": "0.1.0", "level": 1, "level_max": 1}
 """The values to assume for a peer that is too old to report its version and levels."""
 
 

@@ -19,7 +19,7 @@ import trio
 from shardkv.client.router import GROUP_STANDING_METHOD
 from shardkv.peer.metrics import DisklessPeerProbeServer
 from shardkv.peer.ports import builtin_token_roles, listen, reword_token_refusal
-from shardkv.peer.replica import Event
+from shardkv.peer.replica import PeerLogEvent
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import Problem
 from shardkv.raftlog.net.address import address_text
@@ -37,7 +37,9 @@ class NotServingStandIn:
     `on_event` writes to the log. `is_rescuing` is True for a peer that saves its deleted files, and False for an empty
     one."""
 
-    def __init__(self, settings: PeerSettings, on_event: Callable[[Event], None], *, is_rescuing: bool = False) -> None:
+    def __init__(
+        self, settings: PeerSettings, on_event: Callable[[PeerLogEvent], None], *, is_rescuing: bool = False
+    ) -> None:
         self._settings = settings
         self._on_event = on_event
         self._is_rescuing = is_rescuing

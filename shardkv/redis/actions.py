@@ -79,7 +79,7 @@ UNLIMITED_ARGUMENTS = 1 << 20
 limited."""
 
 
-Results = Sequence[StepResult]
+StepResults = Sequence[StepResult]
 """The results of some steps, in order."""
 
 
@@ -93,7 +93,7 @@ class Action(NamedTuple):
     """
 
     steps: tuple[Step, ...]
-    answer: Callable[[Results], Any]
+    answer: Callable[[StepResults], Any]
     read: Method | None = None
     needs_ttl: bool = False
     loud: bool = False
@@ -157,14 +157,14 @@ def join_steps(steps: Sequence[Step]) -> Put | Transact:
     return Transact((), tuple(steps))
 
 
-def split_results(steps: Sequence[Step], result: int | TxnOutcome) -> Results:
+def split_results(steps: Sequence[Step], result: int | TxnOutcome) -> StepResults:
     """Split the result of a command from `join_steps` into those of its steps."""
     if isinstance(result, int) or (len(steps) == 1 and isinstance(steps[0], Transact)):
         return [result]
     return result.results
 
 
-def build_replies(actions: Sequence[Action], results: Results) -> list[Any]:
+def build_replies(actions: Sequence[Action], results: StepResults) -> list[Any]:
     """Make the actions' replies from the results of all steps in order."""
     left = iter(results)
     return [action.answer([next(left) for _ in action.steps]) for action in actions]

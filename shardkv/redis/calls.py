@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.client.session import decode_read_reply
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
@@ -75,7 +75,7 @@ async def _count_keys(client: Client, shard: int, prefix: bytes) -> Counter[int]
     return counts
 
 
-def _scan_options(words: tuple[bytes, ...]) -> dict[bytes, bytes]:
+def _parse_scan_options(words: tuple[bytes, ...]) -> dict[bytes, bytes]:
     """Parse the names and values after SCAN's cursor, and add Redis' defaults. Raises `RedisError`."""
     options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
     for name, value in zip_longest(map(bytes.upper, words[::2]), words[1::2]):
@@ -138,7 +138,7 @@ class MultiCallCommandHandlers:
         if not re.fullmatch(rb"(?:[-+]?[0-9]{1,20})?", cursor):
             raise RedisError("ERR invalid cursor")
         number = int(cursor or b"0")
-        given = _scan_options(options)
+        given = _parse_scan_options(options)
         search = _KeySearch(given[b"MATCH"], database)
         # COUNT limits the rows that are looked at, not the matches.
         rows_left = min(int(given[b"COUNT"]), MAX_KEYS_PER_SCAN)
@@ -218,7 +218,7 @@ class MultiCallCommandHandlers:
                     # Database 0 has no prefix, so its pages also have the keys of the others.
                     if keys := tuple(row.key for row in rows if database in (None, database_of(row.key))):
                         parts.append(keys)
-                outcomes = await call_each(parts, lambda part: _delete_keys(client, part))
+                outcomes = await call_each_concurrently(parts, lambda part: _delete_keys(client, part))
                 for error in outcomes.values():
                     if error is not None:
                         raise error

@@ -19,7 +19,7 @@ from shardkv.redis.actions import (
     Action,
     CommandSpec,
     RedisError,
-    Results,
+    StepResults,
     Unsupported,
     arity_error,
     parse_integer,
@@ -47,7 +47,7 @@ from shardkv.wire.protocol import (
 from shardkv.wire.replies import KeyRead, as_number, as_outcome, as_read
 
 
-class _ExpiryClock(NamedTuple):
+class _ClockAndLevel(NamedTuple):
     """The two functions that expiry commands need: one returns the wall time in ms, and the other the feature level of
     this peer's group."""
 
@@ -61,7 +61,7 @@ class _ExpiryClock(NamedTuple):
         return self.level() >= features.TRANSACTION_EXPIRY_STEPS
 
 
-def key_commands(
+def build_key_command_table(
     wall_ms: Callable[[], int], level: Callable[[], int] = lambda: HIGHEST_LEVEL
 ) -> dict[bytes, CommandSpec]:
     """Return the table of the commands that become an `Action`, by name.
@@ -70,7 +70,7 @@ def key_commands(
     level of this peer's group.
     """
     read, write = Role.READ, Role.WRITE
-    clock = _ExpiryClock(wall_ms, level)
+    clock = _ClockAndLevel(wall_ms, level)
     return {
         b"GET": CommandSpec(_get, 1, 1, read),
         b"MGET": CommandSpec(_mget, 1, UNLIMITED_ARGUMENTS, read),
@@ -91,7 +91,7 @@ def key_commands(
         b"SETEX": CommandSpec(lambda key, ttl, value: _set(clock, "setex", key, value, b"EX", ttl), 3, 3, write),
         b"PSETEX": CommandSpec(lambda key, ttl, value: _set(clock, "psetex", key, value, b"PX", ttl), 3, 3, write),
         b"MSET": CommandSpec(
-            lambda *words: Action((Transact((), _set_steps_for_pairs(_key_value_pairs(b"MSET", words))),), _ok),
+            lambda *words: Action((Transact((), _set_steps_for_pairs(_key_value_pairs(b"MSET", words))),), _ok_reply),
             2,
             UNLIMITED_ARGUMENTS,
             write,
@@ -100,15 +100,15 @@ def key_commands(
             lambda *words: _set_all_if_missing(_key_value_pairs(b"MSETNX", words)), 2, UNLIMITED_ARGUMENTS, write
         ),
         b"GETSET": CommandSpec(
-            lambda key, value: Action((GetStep(key), SetStep(key, value)), _first_value), 2, 2, write
+            lambda key, value: Action((GetStep(key), SetStep(key, value)), _first_step_value), 2, 2, write
         ),
-        b"GETDEL": CommandSpec(lambda key: Action((GetStep(key), DeleteStep(key)), _first_value), 1, 1, write),
+        b"GETDEL": CommandSpec(lambda key: Action((GetStep(key), DeleteStep(key)), _first_step_value), 1, 1, write),
         b"GETEX": CommandSpec(partial(_getex, clock), 1, UNLIMITED_ARGUMENTS, write),
-        b"APPEND": CommandSpec(lambda key, value: Action((AppendStep(key, value),), _first_number), 2, 2, write),
-        b"INCR": CommandSpec(lambda key: Action((AddStep(key, 1),), _first_number), 1, 1, write),
-        b"DECR": CommandSpec(lambda key: Action((AddStep(key, -1),), _first_number), 1, 1, write),
+        b"APPEND": CommandSpec(lambda key, value: Action((AppendStep(key, value),), _first_step_number), 2, 2, write),
+        b"INCR": CommandSpec(lambda key: Action((AddStep(key, 1),), _first_step_number), 1, 1, write),
+        b"DECR": CommandSpec(lambda key: Action((AddStep(key, -1),), _first_step_number), 1, 1, write),
         b"INCRBY": CommandSpec(
-            lambda key, amount: Action((AddStep(key, parse_integer(amount)),), _first_number), 2, 2, write
+            lambda key, amount: Action((AddStep(key, parse_integer(amount)),), _first_step_number), 2, 2, write
         ),
         b"DECRBY": CommandSpec(_decrby, 2, 2, write),
         b"DEL": CommandSpec(_delete, 1, UNLIMITED_ARGUMENTS, write),
@@ -133,17 +133,17 @@ def _key_value_pairs(name: bytes, words: Sequence[bytes]) -> list[tuple[bytes, b
     return list(zip(words[::2], words[1::2], strict=True))
 
 
-def _first_value(found: Results) -> bytes | None:
+def _first_step_value(found: StepResults) -> bytes | None:
     """Return the value that the first step has read."""
     row = as_read(found[0])
     return None if row is None else row.value
 
 
-def _first_number(found: Results) -> int:
+def _first_step_number(found: StepResults) -> int:
     return as_number(found[0])
 
 
-def checks_held(found: Results) -> int:
+def one_if_checks_held(found: StepResults) -> int:
     """Return 1 if the checks of the first step, a nested transaction, held; otherwise 0."""
     return int(as_outcome(found[0]).held)
 
@@ -152,7 +152,7 @@ def _round_to_seconds(ms: int) -> int:
     return (ms + 500) // 1000
 
 
-def _ok(_: Results) -> str:
+def _ok_reply(_: StepResults) -> str:
     return "OK"
 
 
@@ -160,22 +160,22 @@ def _ok(_: Results) -> str:
 
 
 def _get(key: bytes) -> Action:
-    return Action((GetStep(key),), _first_value, Method.GET)
+    return Action((GetStep(key),), _first_step_value, Method.GET)
 
 
 def _mget(*keys: bytes) -> Action:
-    return Action(tuple(map(GetStep, keys)), lambda found: [_first_value([row]) for row in found], Method.GET)
+    return Action(tuple(map(GetStep, keys)), lambda found: [_first_step_value([row]) for row in found], Method.GET)
 
 
 def _strlen(key: bytes) -> Action:
-    return Action((GetStep(key),), lambda found: len(_first_value(found) or b""), Method.GET)
+    return Action((GetStep(key),), lambda found: len(_first_step_value(found) or b""), Method.GET)
 
 
 def _getrange(key: bytes, first: bytes, last: bytes) -> Action:
     begin, end = parse_integer(first), parse_integer(last)
 
-    def part(found: Results) -> bytes:
-        value = _first_value(found) or b""
+    def part(found: StepResults) -> bytes:
+        value = _first_step_value(found) or b""
         if end < begin < 0:
             return b""
         low, high = (max(at + len(value) if at < 0 else at, 0) for at in (begin, end))
@@ -205,13 +205,13 @@ def _ttl_action(key: bytes, shown: Callable[[int], int]) -> Action:
     return _key_info_action(key, answer)._replace(needs_ttl=True)
 
 
-def _expiretime_action(clock: _ExpiryClock, key: bytes, shown: Callable[[int], int]) -> Action:
+def _expiretime_action(clock: _ClockAndLevel, key: bytes, shown: Callable[[int], int]) -> Action:
     """Make the action of EXPIRETIME or PEXPIRETIME, which replies with the wall time at which a key expires.
 
     The expiry in the group's time is exact, but is used only if it agrees with this peer's clock.
     """
 
-    def answer(found: Results) -> int:
+    def answer(found: StepResults) -> int:
         row = as_read(found[0])
         if row is None or row.ttl_ms is None:
             return -2 if row is None else -1
@@ -226,7 +226,7 @@ def _expiretime_action(clock: _ExpiryClock, key: bytes, shown: Callable[[int], i
 # --- commands that write ---------------------------------------------------------------------------------------------
 
 
-class _Condition(NamedTuple):
+class _WriteCondition(NamedTuple):
     """The condition of a write: it happens if `check` passes or, with `holds=False`, if it fails."""
 
     check: Check
@@ -237,11 +237,11 @@ class _Condition(NamedTuple):
         return Transact((self.check,), (step,)) if self.holds else Transact((self.check,), (), (step,))
 
 
-_SET_CONDITION_BY_OPTION: dict[bytes, Callable[[bytes, bytes], _Condition]] = {
-    b"NX": lambda key, _: _Condition(Check(key, version=0)),
-    b"XX": lambda key, _: _Condition(Check(key)),
-    b"IFEQ": lambda key, value: _Condition(Check(key, value=value)),
-    b"IFNE": lambda key, value: _Condition(Check(key, value=value), holds=False),
+_SET_CONDITION_BY_OPTION: dict[bytes, Callable[[bytes, bytes], _WriteCondition]] = {
+    b"NX": lambda key, _: _WriteCondition(Check(key, version=0)),
+    b"XX": lambda key, _: _WriteCondition(Check(key)),
+    b"IFEQ": lambda key, value: _WriteCondition(Check(key, value=value)),
+    b"IFNE": lambda key, value: _WriteCondition(Check(key, value=value), holds=False),
 }
 _VALUE_COMPARISON_OPTIONS = (b"IFEQ", b"IFNE")
 _EXPIRY_TIME_OPTIONS = (b"EX", b"PX", b"EXAT", b"PXAT")
@@ -270,7 +270,7 @@ def _parse_options(kinds: dict[bytes, str], options: Sequence[bytes]) -> dict[st
 
 
 def _parse_expiry(
-    clock: _ExpiryClock, name: str, unit: bytes, text: bytes, least_ms: int = 1
+    clock: _ClockAndLevel, name: str, unit: bytes, text: bytes, least_ms: int = 1
 ) -> tuple[int, int | None]:
     """Parse the expiry `text`, whose `unit` is EX, PX, EXAT or PXAT.
 
@@ -291,7 +291,7 @@ def _expire_step(key: bytes, ttl_ms: int, at_ms: int | None) -> Step:
     return ExpireStep(key, ttl_ms) if ttl_ms else DeleteStep(key)
 
 
-def _set_step(clock: _ExpiryClock, name: str, key: bytes, value: bytes, unit: bytes = b"", text: bytes = b"") -> Step:
+def _set_step(clock: _ClockAndLevel, name: str, key: bytes, value: bytes, unit: bytes = b"", text: bytes = b"") -> Step:
     if unit not in _EXPIRY_TIME_OPTIONS:
         return SetStep(key, value, KEEP_TTL if unit else None)
     ttl_ms, at_ms = _parse_expiry(clock, name, unit, text)
@@ -300,27 +300,27 @@ def _set_step(clock: _ExpiryClock, name: str, key: bytes, value: bytes, unit: by
     return SetStep(key, value, ttl_ms) if ttl_ms else DeleteStep(key)
 
 
-def _set(clock: _ExpiryClock, name: str, key: bytes, value: bytes, *options: bytes) -> Action:
+def _set(clock: _ClockAndLevel, name: str, key: bytes, value: bytes, *options: bytes) -> Action:
     if not options:
-        return Action((SetStep(key, value),), _ok)
+        return Action((SetStep(key, value),), _ok_reply)
     given = _parse_options(_SET_OPTIONS, options)
     step = _set_step(clock, name, key, value, *given.get("time", (b"", b"")))
     if "condition" in given:
         word, argument = given["condition"]
         step = _SET_CONDITION_BY_OPTION[word](key, argument).then(step)
     if "get" in given:
-        return Action((GetStep(key), step), _first_value)
+        return Action((GetStep(key), step), _first_step_value)
     if "condition" not in given:
-        return Action((step,), _ok)
+        return Action((step,), _ok_reply)
     return Action((step,), lambda found: "OK" if as_outcome(found[0]).results else None)
 
 
 def set_if_equal(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
     """Make the action of `SET key value IFEQ old`. `ttl` may add EX or PX with its argument; these need no clock."""
-    return _set(_ExpiryClock(int, int), "set", key, value, b"IFEQ", old, *ttl)
+    return _set(_ClockAndLevel(int, int), "set", key, value, b"IFEQ", old, *ttl)
 
 
-def _getex(clock: _ExpiryClock, key: bytes, *options: bytes) -> Action:
+def _getex(clock: _ClockAndLevel, key: bytes, *options: bytes) -> Action:
     if not options:
         return _get(key)
     unit, text = _parse_options(_GETEX_OPTIONS, options)["time"]
@@ -334,7 +334,7 @@ def _getex(clock: _ExpiryClock, key: bytes, *options: bytes) -> Action:
         why = str(error)
         # Redis looks for the key first.
         return _key_info_action(key, lambda row: None if row is None else RedisError(why))
-    return Action((GetStep(key), step), _first_value)
+    return Action((GetStep(key), step), _first_step_value)
 
 
 def _set_steps_for_pairs(pairs: Sequence[tuple[bytes, bytes]]) -> tuple[Step, ...]:
@@ -344,13 +344,13 @@ def _set_steps_for_pairs(pairs: Sequence[tuple[bytes, bytes]]) -> tuple[Step, ..
 def _set_all_if_missing(pairs: Sequence[tuple[bytes, bytes]]) -> Action:
     """Set all keys, if none of them exists."""
     checks = tuple(Check(key, version=0) for key, _ in pairs)
-    return Action((Transact(checks, _set_steps_for_pairs(pairs)),), checks_held)
+    return Action((Transact(checks, _set_steps_for_pairs(pairs)),), one_if_checks_held)
 
 
 def _decrby(key: bytes, amount: bytes) -> Action:
     if (number := parse_integer(amount)) == -(1 << 63):
         raise RedisError("ERR decrement would overflow")
-    return Action((AddStep(key, -number),), _first_number)
+    return Action((AddStep(key, -number),), _first_step_number)
 
 
 def _delete(*keys: bytes) -> Action:
@@ -366,7 +366,7 @@ def _delex(key: bytes, *options: bytes) -> Action:
     return Action((step,), lambda found: int(any(as_outcome(found[0]).results)))
 
 
-def _expire(clock: _ExpiryClock, name: str, unit: bytes, key: bytes, text: bytes, *options: bytes) -> Action:
+def _expire(clock: _ClockAndLevel, name: str, unit: bytes, key: bytes, text: bytes, *options: bytes) -> Action:
     only = 0
     for word in options:
         if word.upper() not in _EXPIRE_OPTIONS:
@@ -382,7 +382,7 @@ def _expire(clock: _ExpiryClock, name: str, unit: bytes, key: bytes, text: bytes
             f"ERR the options of {name.upper()} need level {features.TRANSACTION_EXPIRY_STEPS}: run `shardkv upgrade`"
         )
     step = ExpireIfStep(key, ttl_ms, at_ms, only) if only else _expire_step(key, ttl_ms, at_ms)
-    return Action((step,), lambda found: int(_first_number(found) > 0))
+    return Action((step,), lambda found: int(_first_step_number(found) > 0))
 
 
 def _persist(key: bytes) -> Action:

@@ -78,8 +78,8 @@ def watch(runner: _RedisServerInterface, connection: Connection, *keys: bytes) -
 
 def exec_queued(runner: _RedisServerInterface, connection: Connection, *words: bytes) -> Any:
     """Do the commands since MULTI as one transaction, if no watched key has changed."""
-    commands, watched = multi.end(connection, words)
-    actions = multi.actions_of(connection, commands)
+    commands, watched = multi.take_queued_for_exec(connection, words)
+    actions = multi.queued_to_actions(connection, commands)
     checks = tuple(Check(key, version) for key, version in watched.items())
     command = Transact(checks, tuple(step for action in actions for step in action.steps))
     if not (checks or command.steps):  # no key is involved, so no group need be asked

@@ -29,13 +29,13 @@ so they may exceed the soft limit."""
 LONG_COMMAND_SLOT_WAIT_S = 3.0
 """How long a long command waits for a slot before it is refused. Its client would soon give up, and send it again."""
 LONG_COMMAND_MAX_SLOT_HOLD_S = 1.0
-"""How long a long command may take to arrive before it gives up its slot to the next one. Then only `BufferLimit`
+"""How long a long command may take to arrive before it gives up its slot to the next one. Then only `TotalBufferLimit`
 limits it."""
 MAX_COMMANDS_BEFORE_AUTH = 16
 """How many commands a client may send without authenticating before it is disconnected."""
 
 
-class BufferLimit:
+class TotalBufferLimit:
     """A limit on the bytes that all connections buffer together.
 
     Above the limit, the token that buffers the most loses a connection: the one that has been buffering the longest.
@@ -66,7 +66,7 @@ class BufferLimit:
         connection.close(f"the clients of its token keep too many bytes, and this one {why}")
 
 
-class UnreadReplyLimit(BufferLimit):
+class UnreadReplyLimit(TotalBufferLimit):
     """A limit on the replies that clients have not read yet. Above `enough` bytes in total, the large reads of the
     tokens with unread replies must wait."""
 
@@ -76,7 +76,7 @@ class UnreadReplyLimit(BufferLimit):
         self._waiting = trio.lowlevel.ParkingLot()
 
     def record_size(self, connection: Connection, size: int) -> None:
-        """See `BufferLimit.record_size`."""
+        """See `TotalBufferLimit.record_size`."""
         if size < self._sizes.get(connection, 0):
             self._waiting.unpark_all()
         super().record_size(connection, size)
@@ -109,7 +109,7 @@ class ServerInterface(Protocol):
 
     epoll: select.epoll  # type: ignore[name-defined, unused-ignore]
     problem_limiter: ProblemRateLimiter
-    arriving: BufferLimit
+    arriving: TotalBufferLimit
     unread: UnreadReplyLimit
 
     def begin(self, connection: Connection, words: list[bytes]) -> None:

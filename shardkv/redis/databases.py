@@ -38,14 +38,20 @@ def database_of(key: bytes) -> int:
 
 def with_database_key_prefix(action: Action, database: int) -> Action:
     """Return `action` with the prefix of `database` added to each of its keys."""
-    return action._replace(steps=_prefixed(action.steps, _KEY_PREFIX_BY_DATABASE[database])) if database else action
+    return (
+        action._replace(steps=_steps_with_key_prefix(action.steps, _KEY_PREFIX_BY_DATABASE[database]))
+        if database
+        else action
+    )
 
 
-def _prefixed(steps: Iterable[Step], prefix: bytes) -> tuple[Step, ...]:
+def _steps_with_key_prefix(steps: Iterable[Step], prefix: bytes) -> tuple[Step, ...]:
     def one(step: Step) -> Step:
         if not isinstance(step, Transact):
             return step._replace(key=prefix + step.key)
         checks = tuple(check._replace(key=prefix + check.key) for check in step.checks)
-        return Transact(checks, _prefixed(step.steps, prefix), _prefixed(step.otherwise, prefix))
+        return Transact(
+            checks, _steps_with_key_prefix(step.steps, prefix), _steps_with_key_prefix(step.otherwise, prefix)
+        )
 
     return tuple(map(one, steps))

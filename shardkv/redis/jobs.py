@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Any
 
 from shardkv.client.api import Client
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.client.session import decode_get_reply, decode_read_reply
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
@@ -44,7 +44,7 @@ class ReplyTooLarge(RedisError):
     """The values of some reads have more than `MAX_BATCH_REPLY_BYTES`."""
 
 
-async def _get_first_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
+async def _read_leading_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
     """Read a prefix of `keys`, at least one key, and return what `GetStep`s would.
 
     The keys are read at one moment, in one group, and their values have at most 1 MiB. (`Client.get_many` has no such
@@ -87,7 +87,7 @@ class ActionBatch:
                 await self._get_all()
             case Method.TTL:
                 for part in self._read_batches():
-                    await call_each(part, self._find_ttl)
+                    await call_each_concurrently(part, self._find_ttl)
             case _:
                 await self._write_all()
         all_results = iter(self._results)
@@ -129,7 +129,7 @@ class ActionBatch:
                     groups[self._client._router.owner(key_bytes(step.key))].append(number)
                 except Refused as refused:  # the key is too long
                     self._fail([owner], refused)
-            await call_each(map(tuple, groups.values()), self._get_in_group)
+            await call_each_concurrently(map(tuple, groups.values()), self._get_in_group)
             if self._size > MAX_BATCH_REPLY_BYTES:
                 raise ReplyTooLarge(
                     f"ERR the values have more than {MAX_BATCH_REPLY_BYTES >> 20} MiB: read fewer keys at a time"
@@ -138,7 +138,7 @@ class ActionBatch:
     async def _get_in_group(self, numbers: Sequence[int]) -> None:
         while numbers and self._size <= MAX_BATCH_REPLY_BYTES:
             try:
-                rows = await _get_first_keys(self._client, [self._steps[number][1].key for number in numbers])
+                rows = await _read_leading_keys(self._client, [self._steps[number][1].key for number in numbers])
             except KvError as error:
                 self._fail([self._steps[number][0] for number in numbers], error)
                 return
@@ -170,7 +170,7 @@ class ActionBatch:
         numbers: defaultdict[int, list[int]] = defaultdict(list)
         for number, (_, step) in enumerate(self._steps):
             numbers[shard_of(step.key, shards)].append(number)
-        await call_each(numbers, lambda shard: self._write(numbers[shard]))
+        await call_each_concurrently(numbers, lambda shard: self._write(numbers[shard]))
 
     async def _write(self, numbers: Sequence[int]) -> None:
         """Do the steps in one shard. Only a DEL may be split over several transactions."""
@@ -228,7 +228,7 @@ async def read_watched_versions(client: Client, keys: Sequence[bytes]) -> dict[b
     versions: dict[bytes, int] = {}
     left = sorted(map(key_bytes, keys), key=client._router.owner)
     while left:
-        found = [row.version if row else 0 for row in await _get_first_keys(client, left[:KEYS_PER_READ_BATCH])]
+        found = [row.version if row else 0 for row in await _read_leading_keys(client, left[:KEYS_PER_READ_BATCH])]
         versions.update(zip(left, found, strict=False))
         del left[: len(found)]
     return versions
@@ -242,7 +242,7 @@ async def read_atomically(client: Client, keys: Sequence[bytes]) -> list[KeyRead
         raise SeveralShards("the keys are in several shards")
     distinct = list(dict.fromkeys(keys))
     for _ in range(2):  # the first attempt may only find out where the shard is now
-        found = dict(zip(distinct, await _get_first_keys(client, distinct), strict=False))
+        found = dict(zip(distinct, await _read_leading_keys(client, distinct), strict=False))
         if (
             len(found) == len(distinct)
             and sum(len(row.value) for key in keys if (row := found[key])) <= MAX_BATCH_REPLY_BYTES

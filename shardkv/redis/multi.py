@@ -11,7 +11,7 @@ from shardkv.redis.actions import (
     Action,
     QueuedCommand,
     RedisError,
-    Results,
+    StepResults,
     Unsupported,
     build_replies,
     estimate_words_memory_bytes,
@@ -19,7 +19,7 @@ from shardkv.redis.actions import (
 from shardkv.redis.connection import Connection
 from shardkv.redis.databases import parse_database, prefix_of, with_database_key_prefix
 from shardkv.redis.jobs import read_atomically, read_watched_versions
-from shardkv.redis.protocol import EXEC_ABORTED_REPLY, MAX_REDIS_COMMAND_BYTES
+from shardkv.redis.protocol import MAX_REDIS_COMMAND_BYTES, WATCHED_KEY_CHANGED_REPLY
 from shardkv.wire.limits import MAX_STEPS
 from shardkv.wire.protocol import Transact
 
@@ -52,7 +52,9 @@ def discard(connection: Connection) -> str:
     return unwatch(connection)
 
 
-def end(connection: Connection, exec_arguments: Sequence[bytes]) -> tuple[list[QueuedCommand], dict[bytes, int]]:
+def take_queued_for_exec(
+    connection: Connection, exec_arguments: Sequence[bytes]
+) -> tuple[list[QueuedCommand], dict[bytes, int]]:
     """Leave MULTI for EXEC, and return the queued commands and the watched versions.
 
     Raises `RedisError` if the transaction must not run. It is discarded then."""
@@ -98,7 +100,7 @@ def select(connection: Connection, number: bytes) -> str:
     return "OK"
 
 
-def actions_of(connection: Connection, queued: Sequence[QueuedCommand]) -> list[Action]:
+def queued_to_actions(connection: Connection, queued: Sequence[QueuedCommand]) -> list[Action]:
     """Convert the `queued` commands to the actions for EXEC.
 
     A command with wrong arguments has no steps, and its reply is the error. A command about the connection has no steps
@@ -120,7 +122,7 @@ def actions_of(connection: Connection, queued: Sequence[QueuedCommand]) -> list[
     return actions
 
 
-def _reply_or_error(do: Callable[[], Any], _: Results) -> Any:
+def _reply_or_error(do: Callable[[], Any], _: StepResults) -> Any:
     try:
         return do()
     except RedisError as error:
@@ -130,7 +132,7 @@ def _reply_or_error(do: Callable[[], Any], _: Results) -> Any:
 async def execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
     """Commit the transaction, and return the reply to EXEC."""
     done = await client._transact(command)
-    return build_replies(queued, done.results) if done.held else EXEC_ABORTED_REPLY
+    return build_replies(queued, done.results) if done.held else WATCHED_KEY_CHANGED_REPLY
 
 
 async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
@@ -138,4 +140,4 @@ async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence
     by the keys of the steps."""
     rows = await read_atomically(client, keys)
     holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
-    return build_replies(queued, rows[len(versions) :]) if holds else EXEC_ABORTED_REPLY
+    return build_replies(queued, rows[len(versions) :]) if holds else WATCHED_KEY_CHANGED_REPLY

@@ -54,7 +54,7 @@ def _regexes_between_stars(pattern: bytes) -> list[bytes]:
         elif token[0] == b"?":
             pieces[-1] += b"."
         elif literal is None:
-            pieces[-1] += _character_class(in_brackets)
+            pieces[-1] += _character_class_regex(in_brackets)
         else:
             pieces[-1] += re.escape(literal)
     return pieces
@@ -74,7 +74,7 @@ async def matching_keys(keys: Iterable[bytes], matches: Callable[[bytes], Any], 
     return found
 
 
-def _character_class(inside: bytes) -> bytes:
+def _character_class_regex(inside: bytes) -> bytes:
     """Translate the text `inside` a pattern's square brackets into a regular expression."""
     other = inside[:1] == b"^"
     ranges = b""

@@ -193,20 +193,20 @@ def _split_inline_command(line: bytes) -> list[bytes]:
         raise RedisError("ERR Protocol error: unbalanced quotes in request")
     # A line has no newline, so a newline can separate the words while their quotes are removed.
     words = b"\n".join(_INLINE_WORD_PATTERN.findall(line))
-    return _QUOTED_PART_PATTERN.sub(_unquoted, words).split(b"\n") if words else []
+    return _QUOTED_PART_PATTERN.sub(_unquote_match, words).split(b"\n") if words else []
 
 
-def _unquoted(found: re.Match[bytes]) -> bytes:
+def _unquote_match(found: re.Match[bytes]) -> bytes:
     return b"".join(_ESCAPE_SEQUENCE_PATTERN.split(found[3])) if found[3] else found[1] or found[2] or b""
 
 
-EXEC_ABORTED_REPLY = object()
+WATCHED_KEY_CHANGED_REPLY = object()
 """The reply to EXEC if a watched key has changed."""
 
 
 def encode(value: Any, protocol: int) -> bytes:
     """Encode a reply in RESP2 or RESP3."""
-    if value is EXEC_ABORTED_REPLY:  # RESP2 has a null array and a null string; RESP3 has only one null
+    if value is WATCHED_KEY_CHANGED_REPLY:  # RESP2 has a null array and a null string; RESP3 has only one null
         return b"*-1\r\n" if protocol == 2 else b"_\r\n"
     match value:
         case bytes():

@@ -9,11 +9,11 @@ from shardkv.redis.actions import (
     Action,
     CommandSpec,
     RedisError,
-    Results,
+    StepResults,
     Unsupported,
     parse_integer,
 )
-from shardkv.redis.commands import checks_held, set_if_equal
+from shardkv.redis.commands import one_if_checks_held, set_if_equal
 from shardkv.wire.protocol import (
     AddStep,
     Check,
@@ -27,21 +27,21 @@ from shardkv.wire.replies import as_outcome, as_read
 
 def _release_lock(key: bytes, token: bytes) -> Action:
     """Make the action that deletes the lock `key` if it still has the caller's `token`."""
-    return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), checks_held)
+    return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), one_if_checks_held)
 
 
 def _renew_lock(key: bytes, token: bytes, ttl: bytes) -> Action:
     """Make the action that resets the ttl of the lock `key` to `ttl` ms, if it still has the caller's `token`. A `ttl`
     of 0 or less changes nothing."""
     steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := parse_integer(ttl)) > 0 else ()
-    return Action((Transact((Check(key, value=token),), steps),), checks_held)
+    return Action((Transact((Check(key, value=token),), steps),), one_if_checks_held)
 
 
 def _lock_ttl(key: bytes, token: bytes) -> Action:
     """Make the action that replies with the lock's remaining ttl in ms; 0 if it does not have the caller's `token`, or
     does not expire."""
 
-    def answer(found: Results) -> int:
+    def answer(found: StepResults) -> int:
         row = as_read(found[0])
         return max(row.ttl_ms or 0, 0) if row is not None and row.value == token else 0
 

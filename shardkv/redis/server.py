@@ -53,7 +53,7 @@ from shardkv.redis.actions import (
     CommandSpec,
     QueuedCommand,
     RedisError,
-    Results,
+    StepResults,
     as_loading_error,
     build_replies,
     estimate_words_memory_bytes,
@@ -63,15 +63,15 @@ from shardkv.redis.actions import (
     split_results,
 )
 from shardkv.redis.calls import MultiCallCommandHandlers
-from shardkv.redis.commands import key_commands
+from shardkv.redis.commands import build_key_command_table
 from shardkv.redis.compound_commands import eval_script, evalsha, exec_queued, watch
 from shardkv.redis.connection import (
     MAX_BATCHED_COMMAND_BYTES,
     MAX_BATCHED_COMMANDS,
     READABLE,
     WRITABLE,
-    BufferLimit,
     Connection,
+    TotalBufferLimit,
     UnreadReplyLimit,
 )
 from shardkv.redis.connection_commands import (
@@ -154,7 +154,9 @@ FIND_GROUPS_RETRY_S = 1.0
 """How often a new port asks the controllers, until the cluster has a group."""
 
 
-def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
+def make_forwarding_clients(
+    rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None
+) -> tuple[Client, ...]:
     """Create the clients that send a user's commands to other peers. They share what they know about the groups."""
     first = make_client(
         rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=COMMAND_DEADLINE_S
@@ -168,26 +170,26 @@ def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user:
     return clients
 
 
-Decoder = Callable[[Reply], Results | None]
+ReplyDecoder = Callable[[Reply], StepResults | None]
 """A function that converts the node's OK reply to the results of some steps. It returns None if the reply has left some
 keys out."""
 
-_SINGLE_KEY_READ_DECODERS: dict[Method, Decoder] = {
+_SINGLE_KEY_READ_DECODERS: dict[Method, ReplyDecoder] = {
     Method.GET: lambda reply: [KeyRead(*versioned_of(reply))],
     Method.TTL: lambda reply: [KeyRead(b"", 0, ttl_ms_of(reply))],
 }
 
 
-def _decode_all_reads(count: int, reply: Reply) -> Results | None:
+def _decode_all_reads(count: int, reply: Reply) -> StepResults | None:
     reads = get_many_partial_reads_of(reply)
     return reads if len(reads) == count else None
 
 
-def _decode_write_results(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> Results:
+def _decode_write_results(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> StepResults:
     return [version_number_of(reply)] if isinstance(command, Put) else split_results(steps, outcome_of(command, reply))
 
 
-def _to_redis_replies(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> list[Any] | None:
+def _to_redis_replies(reply: Reply, decode: ReplyDecoder, actions: Sequence[Action]) -> list[Any] | None:
     """Convert the local node's `reply` to the Redis replies of `actions`. Returns None if the request had no effect,
     and must go through a client instead."""
     if reply.code is Code.MAYBE:
@@ -235,9 +237,9 @@ class _TokenQuota:
 class RedisServer:
     """The server for Redis' clients at one port.
 
-    `clients_of` is called once for each user. `node` is a pair: the number of this peer's group, and the sink for
-    requests to its node. `access` has the tokens with which clients must authenticate; without it, everybody may do
-    everything. `level` returns the level of this peer's group.
+    `make_forwarding_clients` is called once for each user. `node` is a pair: the number of this peer's group, and the
+    sink for requests to its node. `access` has the tokens with which clients must authenticate; without it, everybody
+    may do everything. `level` returns the level of this peer's group.
     """
 
     def __init__(
@@ -259,11 +261,11 @@ class RedisServer:
         self._router = clients_of(None)[0]._router
         """A router that knows the groups before the first user comes. By then the controllers may be down."""
         self.problem_limiter = ProblemRateLimiter(on_trouble)
-        self.arriving = BufferLimit(self._limits.arriving_bytes_max)
+        self.arriving = TotalBufferLimit(self._limits.arriving_bytes_max)
         self.unread = UnreadReplyLimit(self._limits.unread_all_max)
         self._node = node
         self._access = access
-        self._actions = key_commands(wall_ms, level)
+        self._actions = build_key_command_table(wall_ms, level)
         self._calls = MultiCallCommandHandlers()
         self._others = self._other_commands(wall_ms)
         self._count = 0
@@ -500,7 +502,7 @@ class RedisServer:
         """Append the connection's next pipelined commands to `actions`, while they are of the same kind. Writes must be
         in one shard, because there is no order between shards."""
         read, router = actions[0].read, connection.client._router
-        shard = None if read else _shard_of(router, actions[0])
+        shard = None if read else _shard_of_action(router, actions[0])
         if not read and shard is None:
             return
         size = 0
@@ -511,7 +513,7 @@ class RedisServer:
                 and (words := connection.next()) is not None
             ):
                 action = self._similar_action(connection, words, read)
-                if action is None or (not read and _shard_of(router, action) != shard):
+                if action is None or (not read and _shard_of_action(router, action) != shard):
                     connection.push_back(words)
                     return
                 actions.append(action)
@@ -560,7 +562,7 @@ class RedisServer:
 
     def _request(
         self, router: Router, steps: Sequence[Step], read: Method | None
-    ) -> tuple[Method, list[Any], Decoder] | None:
+    ) -> tuple[Method, list[Any], ReplyDecoder] | None:
         """Return the request to this peer's own node for some steps, and how to get their results from its reply.
 
         None if the group does not serve all keys, or if it takes several requests."""
@@ -753,7 +755,7 @@ _NOT_QUEUED_IN_MULTI = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVAL
 """The commands that are handled as they arrive, even between MULTI and EXEC."""
 
 
-def _shard_of(router: Router, action: Action) -> int | None:
+def _shard_of_action(router: Router, action: Action) -> int | None:
     """Return the shard of an action's keys; None if they are in several, or if the shards are not known yet."""
     if not router.owner(0):
         return None

@@ -65,7 +65,7 @@ def ttl_ms(ttl: Any) -> int | None:
     return max(1, round(float(seconds) * 1000))
 
 
-def deadline_seconds(deadline_s: float | None) -> float | None:
+def checked_deadline_s(deadline_s: float | None) -> float | None:
     """Check a deadline, and return it unchanged. Any kind of number will do."""
     if deadline_s is not None and not hasattr(deadline_s, "__float__"):
         hint = ": use its total_seconds()" if isinstance(deadline_s, timedelta) else ""

@@ -93,7 +93,7 @@ FIELD_COUNT_BY_ERROR_CODE: dict[Code, int] = {
 VALUE_TOO_LONG_PHRASE = " would have "
 """A phrase in the text of TOO_LARGE for a step that would make a value too long. It is stored in logs and sessions, so
 it must not change."""
-_UNKNOWN_METHOD = "unknown method"
+_UNKNOWN_METHOD_TEXT = "unknown method"
 
 
 def error(code: Code, *fields: Any) -> list[Any]:
@@ -104,7 +104,7 @@ def error(code: Code, *fields: Any) -> list[Any]:
     return [int(code), *fields]
 
 
-def bad_request(problem: BaseException) -> list[Any]:
+def bad_request_reply(problem: BaseException) -> list[Any]:
     """Make the reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the
     reason."""
     codes: dict[type, Code] = {TooLarge: Code.TOO_LARGE, KeysInSeveralShards: Code.SEVERAL_SHARDS}
@@ -114,9 +114,9 @@ def bad_request(problem: BaseException) -> list[Any]:
 def unknown_method_reply(method: object) -> list[Any]:
     """Make the reply to a method that this peer lacks. Callers recognize an older peer by this text, so it must not
     change."""
-    return error(Code.BAD_REQUEST, f"{_UNKNOWN_METHOD} {method!r:.40}")
+    return error(Code.BAD_REQUEST, f"{_UNKNOWN_METHOD_TEXT} {method!r:.40}")
 
 
 def is_unknown_method(why: str) -> bool:
     """Return whether `why` is the reason that `unknown_method_reply` gives."""
-    return _UNKNOWN_METHOD in why
+    return _UNKNOWN_METHOD_TEXT in why

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from shardkv.config import MAX_CONFIG_NUM, MAX_SERVER_NAME_BYTES, MAX_SERVERS_PER_GROUP, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, short_repr
+from shardkv.raftlog.codec import INT_LIMIT, CodecError, checked_array, short_repr
 from shardkv.raftlog.types import MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
 
 MAX_KEY_BYTES = 400
@@ -19,7 +19,7 @@ MAX_CBOR_ITEMS_PER_COMMAND = 4096
 MAX_VALUE_BYTES = MAX_COMMAND_BYTES
 """The largest value, in bytes. The client, the server and the state machine check it."""
 
-COMMAND_BYTES_MAX = MAX_ENTRY_BYTES - 256
+MAX_ENCODED_COMMAND_BYTES = MAX_ENTRY_BYTES - 256
 """The longest command. An entry must have room for it and its numbers."""
 
 MAX_PAGE_BYTES = 1 << 20
@@ -29,10 +29,10 @@ MAX_PAGE_ROWS = 1000
 """The most rows of a SCAN, and keys of a GET_MANY. Reading that many takes about 2 ms, during which other requests
 wait."""
 
-MAX_COPY_ROWS = 2_000
+MAX_SHARD_PAGE_ROWS = 2_000
 """The most entries of a READ_SHARD, which only controllers send."""
 
-MAX_RESULT_BYTES = MAX_VALUE_BYTES + 1024
+MAX_TXN_RESULT_BYTES = MAX_VALUE_BYTES + 1024
 """The most bytes that a transaction returns. Each result counts 32 bytes more than its value."""
 
 MAX_TXN_READ_WRITE_BYTES = 4 << 20
@@ -133,7 +133,7 @@ def checked_addresses(value: Any) -> tuple[str, ...]:
     return found
 
 
-INT64_MAX = MAX_INT - 1
+INT64_MAX = INT_LIMIT - 1
 
 
 # --- the ids of clients -----------------------------------------------------------------------------------------------

@@ -14,13 +14,13 @@ from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from shardkv.raftlog.codec import MAX_INT, CodecError, checked_array, short_repr
+from shardkv.raftlog.codec import INT_LIMIT, CodecError, checked_array, short_repr
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import ABANDONED_DISK_ID
 from shardkv.wire.limits import (
-    COMMAND_BYTES_MAX,
+    MAX_ENCODED_COMMAND_BYTES,
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
@@ -31,7 +31,7 @@ from shardkv.wire.limits import (
     checked_shard,
     checked_shard_position,
 )
-from shardkv.wire.protocol import FieldChecker, LockTurnAction, Method, number, optional
+from shardkv.wire.protocol import FieldChecker, LockTurnAction, Method, int_checker, optional_checker
 from shardkv.wire.shard_copy import checked_copy_position
 
 MAX_ARGUMENT_BYTES = 1 << 10
@@ -89,7 +89,7 @@ class MethodSpec(NamedTuple):
         return self.role is Role.READ or self.way in _READ_ONLY_DISPATCHES
 
 
-Methods = Mapping[int, MethodSpec]
+MethodTable = Mapping[int, MethodSpec]
 
 
 # --- checks ----------------------------------------------------------------------------------------------------------
@@ -108,12 +108,12 @@ def ignore_args(args: list[Any]) -> list[Any]:
     return []
 
 
-def list_of(check: FieldChecker) -> FieldChecker:
+def list_checker(check: FieldChecker) -> FieldChecker:
     """Return a function that checks an array by applying `check` to each item."""
     return lambda value: [check(item) for item in checked_array(value)]
 
 
-def of_type(kind: type, what: str) -> FieldChecker:
+def type_checker(kind: type, what: str) -> FieldChecker:
     """Make the check for any value of this type. `what` names it in the error."""
 
     def check(value: Any) -> Any:
@@ -136,8 +136,8 @@ def checked_address(value: Any) -> str:
 
 
 def _add_peer_args(args: list[Any]) -> list[Any]:
-    request = (checked_address, number(0, ABANDONED_DISK_ID - 1, "a disk id")) if args[2:] else ()
-    return positional_args(_CHECK_PEER_NUMBER, number(1, MAX_INT - 1, "an incarnation"), *request)(args)
+    request = (checked_address, int_checker(0, ABANDONED_DISK_ID - 1, "a disk id")) if args[2:] else ()
+    return positional_args(_CHECK_PEER_NUMBER, int_checker(1, INT_LIMIT - 1, "an incarnation"), *request)(args)
 
 
 def _checked_not_oversized(value: Any) -> Any:
@@ -164,7 +164,7 @@ def _scan_bound_arg(value: Any) -> bytes:
 
 
 def _page_bytes_arg(value: Any) -> int:
-    return min(checked_int(value, 0, MAX_INT - 1, "the size of a page"), MAX_PAGE_BYTES)
+    return min(checked_int(value, 0, INT_LIMIT - 1, "the size of a page"), MAX_PAGE_BYTES)
 
 
 def _ticket_arg(value: Any) -> bytes:
@@ -175,13 +175,13 @@ def _ticket_arg(value: Any) -> bytes:
 
 def _operation_args(args: list[Any]) -> list[Any]:
     operation = operation_of(args)
-    if len(operation.command) > COMMAND_BYTES_MAX:
-        raise CodecError(f"a command of {len(operation.command)} bytes; at most {COMMAND_BYTES_MAX}")
+    if len(operation.command) > MAX_ENCODED_COMMAND_BYTES:
+        raise CodecError(f"a command of {len(operation.command)} bytes; at most {MAX_ENCODED_COMMAND_BYTES}")
     return [operation]
 
 
 def _status_args(args: list[Any]) -> list[Any]:
-    return positional_args(of_type(bool, "`held`"))(args) if args else [False]
+    return positional_args(type_checker(bool, "`held`"))(args) if args else [False]
 
 
 def _lenient_peer_status_args(args: list[Any]) -> list[Any]:
@@ -200,7 +200,7 @@ def _next_leader_args(args: list[Any]) -> list[Any]:
 def _peer_view_args(args: list[Any]) -> list[Any]:
     what, argument = checked_array(args, 2)
     if what in ("more", "close"):
-        return [what, of_type(int, "the number of a view")(argument)]
+        return [what, type_checker(int, "the number of a view")(argument)]
     if what != "open":
         raise CodecError(f"a view takes open, more or close, not {short_repr(what)}")
     words = checked_array(argument)
@@ -211,23 +211,29 @@ def _peer_view_args(args: list[Any]) -> list[Any]:
     return [what, words]
 
 
-_CHECK_PEER_NUMBER = number(0, MAX_PEER_NUMBER, "a peer")
+_CHECK_PEER_NUMBER = int_checker(0, MAX_PEER_NUMBER, "a peer")
 _CHECK_WATCH_ARGS = positional_args(
-    checked_shard, _key_arg, of_type(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
+    checked_shard,
+    _key_arg,
+    type_checker(bool, "`exact`"),
+    optional_checker(int_checker(0, (1 << 64) - 1, "the position of a watch")),
 )
 _CHECK_LOCK_TURN_ARGS = positional_args(
-    _key_arg, _ticket_arg, number(0, len(LockTurnAction) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,")
+    _key_arg,
+    _ticket_arg,
+    int_checker(0, len(LockTurnAction) - 1, "`what`"),
+    int_checker(0, INT_LIMIT - 1, "the time left, in ms,"),
 )
 _SCAN_FIELD_CHECKS = (
     checked_shard,
     _scan_bound_arg,
-    optional(_scan_bound_arg),
-    number(1, MAX_INT - 1, "the limit of a scan"),
+    optional_checker(_scan_bound_arg),
+    int_checker(1, INT_LIMIT - 1, "the limit of a scan"),
     _page_bytes_arg,
 )
 _CHECK_SCAN_ARGS, _CHECK_SCAN_EXPIRY_ARGS = (
     positional_args(*_SCAN_FIELD_CHECKS),
-    positional_args(*_SCAN_FIELD_CHECKS, of_type(bool, "`expiry`")),
+    positional_args(*_SCAN_FIELD_CHECKS, type_checker(bool, "`expiry`")),
 )
 _CHECK_READ_SHARD_ARGS = positional_args(
     checked_shard,
@@ -240,16 +246,19 @@ _CHECK_READ_LIVE_ARGS = positional_args(
     checked_config_num,
     lambda after: checked_copy_position(_checked_not_oversized(after)),
     _page_bytes_arg,
-    of_type(bool, "`rows_first`"),
+    type_checker(bool, "`rows_first`"),
 )
 _CHECK_BACKUP_PAGE_ARGS = positional_args(
-    _ticket_arg, number(0, MAX_INT - 1, "the index of a view"), optional(checked_shard_position), _page_bytes_arg
+    _ticket_arg,
+    int_checker(0, INT_LIMIT - 1, "the index of a view"),
+    optional_checker(checked_shard_position),
+    _page_bytes_arg,
 )
 
 
 # --- the table -------------------------------------------------------------------------------------------------------
 
-METHODS: Methods = {
+METHODS: MethodTable = {
     Method.GET: MethodSpec(Role.READ, Dispatch.READ, positional_args(_key_arg)),
     Method.GET_MANY: MethodSpec(Role.READ, Dispatch.READ, positional_args(_keys_arg)),
     Method.SCAN: MethodSpec(
@@ -274,15 +283,17 @@ METHODS: Methods = {
     Method.PEER_MEMBERS: MethodSpec(Role.READ, Dispatch.PEER, ignore_args),
     Method.PEER_TRANSFER: MethodSpec(Role.ADMIN, Dispatch.PEER, _next_leader_args),
     Method.PEER_SHUTDOWN: MethodSpec(Role.ADMIN, Dispatch.PEER, ignore_args),
-    Method.PEER_FAILPOINTS: MethodSpec(Role.ADMIN, Dispatch.PEER, list_of(of_type(str, "a failpoint"))),
+    Method.PEER_FAILPOINTS: MethodSpec(Role.ADMIN, Dispatch.PEER, list_checker(type_checker(str, "a failpoint"))),
     Method.PEER_VIEW: MethodSpec(Role.ADMIN, Dispatch.PEER, _peer_view_args),
     Method.PEER_COMPACT: MethodSpec(
-        Role.ADMIN, Dispatch.PEER, positional_args(number(0, MAX_INT - 1, "an index"), of_type(bool, "`prepare`"))
+        Role.ADMIN,
+        Dispatch.PEER,
+        positional_args(int_checker(0, INT_LIMIT - 1, "an index"), type_checker(bool, "`prepare`")),
     ),
     Method.PEER_FLUSH: MethodSpec(Role.ADMIN, Dispatch.PEER, positional_args()),
     Method.PEER_DISK_IDS: MethodSpec(Role.PEER, Dispatch.PEER, ignore_args),
     Method.PEER_REPLACE: MethodSpec(
-        Role.ADMIN, Dispatch.MEMBERS, positional_args(of_type(int, "a peer"), of_type(int, "an incarnation"))
+        Role.ADMIN, Dispatch.MEMBERS, positional_args(type_checker(int, "a peer"), type_checker(int, "an incarnation"))
     ),
     Method.PEER_ADD: MethodSpec(Role.ADMIN, Dispatch.MEMBERS, _add_peer_args),
     Method.PEER_REMOVE: MethodSpec(Role.ADMIN, Dispatch.MEMBERS, positional_args(_CHECK_PEER_NUMBER)),

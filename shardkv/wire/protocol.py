@@ -1,9 +1,9 @@
 """The requests to a group's peers, and the commands in its log: their numbers and encoding.
 
 docs/internals/protocol.md has the arguments and replies of each method and command, and the order of the commands that
-move a shard. Each command and each step of a transaction has one row in `COMMANDS` or `STEPS`; encoding, decoding and
-levels come from there. `shardkv.wire.limits` checks their fields. `shardkv.wire.codes` has the codes of replies, and
-`shardkv.wire.replies` decodes them.
+move a shard. Each command and each step of a transaction has one row in `COMMAND_SPECS` or `STEP_SPECS`; encoding,
+decoding and levels come from there. `shardkv.wire.limits` checks their fields. `shardkv.wire.codes` has the codes of
+replies, and `shardkv.wire.replies` decodes them.
 
 **The rule**: the log stores commands as they were sent, and they are applied forever. So a new command or field needs a
 new level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses
@@ -41,7 +41,7 @@ from shardkv.wire.limits import (
     checked_version,
 )
 from shardkv.wire.shard_copy import (
-    Summary,
+    ShardSummary,
     checked_copy_position,
     counter_base_of_config,
     pack_summary,
@@ -301,7 +301,7 @@ class Install(NamedTuple):
 
     shard: int
     num: int
-    summary: Summary
+    summary: ShardSummary
     level: int = HIGHEST_LEVEL
 
 
@@ -407,22 +407,22 @@ class CommandOrStepSpec(NamedTuple):
     """For a step: a function that says, from the step's result, whether it has written."""
 
 
-def number(least: int, most: int, what: str) -> FieldChecker:
+def int_checker(least: int, most: int, what: str) -> FieldChecker:
     """Make the check for an integer from `least` to `most`. `what` names it in the error."""
     return lambda value: checked_int(value, least, most, what)
 
 
-def optional(field: FieldChecker) -> FieldChecker:
+def optional_checker(field: FieldChecker) -> FieldChecker:
     """Return a check that accepts None, or whatever `field` accepts."""
     return lambda value: None if value is None else field(value)
 
 
-def _tuple_field(field: FieldChecker) -> FieldChecker:
+def _tuple_checker(field: FieldChecker) -> FieldChecker:
     return lambda values: tuple(map(field, values))
 
 
-def _ttl_field(least: int) -> FieldChecker:
-    return number(least, MAX_TTL_MS, "a time until a key expires, in ms,")
+def _ttl_checker(least: int) -> FieldChecker:
+    return int_checker(least, MAX_TTL_MS, "a time until a key expires, in ms,")
 
 
 def _checked_chunk(value: Any) -> bytes:
@@ -447,7 +447,7 @@ def _decode_check(value: Any) -> Check:
 
 def _decode_step(value: Any) -> Step:
     code, *items = checked_array(value) or [None]
-    kind = _STEP_KIND_BY_CODE.get(code) if type(code) is int else None
+    kind = _STEP_SPEC_BY_CODE.get(code) if type(code) is int else None
     if kind is None or len(kind.fields) != len(items):
         raise CodecError(f"not a step of a transaction: {short_repr(value)}")
     step: Step = _build_from_fields(kind, items)
@@ -455,7 +455,7 @@ def _decode_step(value: Any) -> Step:
 
 
 def _decode_unnested_step(value: Any) -> Step:
-    if checked_array(value)[:1] == [STEPS[Transact].code]:
+    if checked_array(value)[:1] == [STEP_SPECS[Transact].code]:
         raise CodecError(NESTED_TOO_DEEP_MESSAGE)
     return _decode_step(value)
 
@@ -471,10 +471,10 @@ def _check_summary_fits_level(shard: Any, num: Any, summary: Any, level: int) ->
 
 
 def _any_step_grows(command: Transact) -> bool:
-    return any(STEPS[type(step)].grows(step) for step in (*command.steps, *command.otherwise))
+    return any(STEP_SPECS[type(step)].grows(step) for step in (*command.steps, *command.otherwise))
 
 
-def _kinds_by_class(*kinds: CommandOrStepSpec) -> dict[type, CommandOrStepSpec]:
+def _specs_by_class(*kinds: CommandOrStepSpec) -> dict[type, CommandOrStepSpec]:
     assert len({kind.code for kind in kinds}) == len(kinds), "two rows have one code"
     assert all(len(kind.fields) == len(kind.cls._fields) for kind in kinds), "each field needs its check"
     assert all(kind.since <= HIGHEST_LEVEL for kind in kinds), (
@@ -486,13 +486,13 @@ def _kinds_by_class(*kinds: CommandOrStepSpec) -> dict[type, CommandOrStepSpec]:
 _SHARD_AND_NUM_CHECKS = (checked_shard, checked_config_num)
 _SENDER_CONTROLLERS = ProposerKind.CONTROLLERS
 
-COMMANDS = _kinds_by_class(
+COMMAND_SPECS = _specs_by_class(
     CommandOrStepSpec(Put, Tag.PUT, (checked_key, checked_value, checked_version), light=True),
     CommandOrStepSpec(Delete, Tag.DELETE, (checked_key, checked_version), grows=_never, light=True),
     CommandOrStepSpec(
         Transact,
         Tag.TRANSACT,
-        (_tuple_field(_decode_check), _tuple_field(_decode_step), _tuple_field(_decode_step)),
+        (_tuple_checker(_decode_check), _tuple_checker(_decode_step), _tuple_checker(_decode_step)),
         together=_check_step_count,
         grows=_any_step_grows,
     ),
@@ -500,7 +500,7 @@ COMMANDS = _kinds_by_class(
     CommandOrStepSpec(
         Freeze,
         Tag.FREEZE,
-        (*_SHARD_AND_NUM_CHECKS, number(0, MAX_GID, "a group"), checked_addresses, int),
+        (*_SHARD_AND_NUM_CHECKS, int_checker(0, MAX_GID, "a group"), checked_addresses, int),
         _SENDER_CONTROLLERS,
         grows=_never,
     ),
@@ -544,7 +544,7 @@ COMMANDS = _kinds_by_class(
     CommandOrStepSpec(
         RaiseFloor,
         Tag.RAISE_FLOOR,
-        (number(1, counter_base_of_config(MAX_CONFIG_NUM), "a floor"), optional(checked_shard)),
+        (int_checker(1, counter_base_of_config(MAX_CONFIG_NUM), "a floor"), optional_checker(checked_shard)),
         _SENDER_CONTROLLERS,
         since=features.VERSION_FLOORS,
         grows=_never,
@@ -571,17 +571,19 @@ COMMANDS = _kinds_by_class(
 """The spec of each command, by its class. IN_EPOCH and FOR_GROUP are not listed, because they only wrap a command
 (`wrap_with_epoch`, `wrap_with_identity`)."""
 
-STEPS = _kinds_by_class(
+STEP_SPECS = _specs_by_class(
     CommandOrStepSpec(GetStep, 1, (checked_key,), result=list, writes=_never),
-    CommandOrStepSpec(SetStep, 2, (checked_key, checked_value, optional(_ttl_field(KEEP_TTL)))),
+    CommandOrStepSpec(SetStep, 2, (checked_key, checked_value, optional_checker(_ttl_checker(KEEP_TTL)))),
     CommandOrStepSpec(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
-    CommandOrStepSpec(AddStep, 4, (checked_key, number(-1 - INT64_MAX, INT64_MAX, "an amount"))),
+    CommandOrStepSpec(AddStep, 4, (checked_key, int_checker(-1 - INT64_MAX, INT64_MAX, "an amount"))),
     CommandOrStepSpec(AppendStep, 5, (checked_key, checked_value)),
-    CommandOrStepSpec(ExpireStep, 6, (checked_key, optional(_ttl_field(0))), grows=_never, result=bool, writes=bool),
+    CommandOrStepSpec(
+        ExpireStep, 6, (checked_key, optional_checker(_ttl_checker(0))), grows=_never, result=bool, writes=bool
+    ),
     CommandOrStepSpec(
         Transact,
         7,
-        (_tuple_field(_decode_check), _tuple_field(_decode_unnested_step), _tuple_field(_decode_unnested_step)),
+        (_tuple_checker(_decode_check), _tuple_checker(_decode_unnested_step), _tuple_checker(_decode_unnested_step)),
         together=_check_step_count,
         grows=_any_step_grows,
         result=list,
@@ -592,10 +594,10 @@ STEPS = _kinds_by_class(
         25,
         (
             checked_key,
-            _ttl_field(0),
-            optional(number(0, INT64_MAX, "a time of day, in ms,")),
-            number(0, 15, "the conditions of an expiry"),
-            optional(checked_value),
+            _ttl_checker(0),
+            optional_checker(int_checker(0, INT64_MAX, "a time of day, in ms,")),
+            int_checker(0, 15, "the conditions of an expiry"),
+            optional_checker(checked_value),
         ),
         since=features.TRANSACTION_EXPIRY_STEPS,
         grows=lambda step: step.value is not None,
@@ -605,19 +607,19 @@ STEPS = _kinds_by_class(
 )
 """All steps of transactions, by their class."""
 
-_COMMAND_KIND_BY_TAG = {int(kind.code): kind for kind in COMMANDS.values()}
-_STEP_KIND_BY_CODE = {kind.code: kind for kind in STEPS.values()}
+_COMMAND_SPEC_BY_TAG = {int(kind.code): kind for kind in COMMAND_SPECS.values()}
+_STEP_SPEC_BY_CODE = {kind.code: kind for kind in STEP_SPECS.values()}
 
 
 def required_feature_level(command: Command) -> int:
     """Return the first level that has this command, and all its steps."""
-    return _level_of_steps(command) if type(command) is Transact else COMMANDS[type(command)].since
+    return _level_of_steps(command) if type(command) is Transact else COMMAND_SPECS[type(command)].since
 
 
 def _level_of_steps(command: Transact) -> int:
     level = FIRST_LEVEL
     for step in (*command.steps, *command.otherwise):
-        level = max(level, _level_of_steps(step) if type(step) is Transact else STEPS[type(step)].since)
+        level = max(level, _level_of_steps(step) if type(step) is Transact else STEP_SPECS[type(step)].since)
     return level
 
 
@@ -628,7 +630,7 @@ def encoded_prefixes(which: Callable[[CommandOrStepSpec], bool]) -> tuple[bytes,
     With these, such commands can be recognized without decoding.
     """
     found = []
-    for kind in filter(which, COMMANDS.values()):
+    for kind in filter(which, COMMAND_SPECS.values()):
         count = len(kind.fields)
         # At first without a level.
         for fields in (count, count - 1) if issubclass(kind.cls, ShardHandoverCommand) else (count,):
@@ -654,7 +656,7 @@ def grows(data: bytes) -> bool:
         command = decode_command(data)
     except CodecError:
         return False
-    return COMMANDS[type(command)].grows(command)
+    return COMMAND_SPECS[type(command)].grows(command)
 
 
 # --- encoding and decoding -------------------------------------------------------------------------------------------
@@ -682,7 +684,7 @@ def wrap_with_identity(identity: int, command: bytes) -> bytes:
     return _IDENTITY_WRAPPER_PREFIX + identity.to_bytes(8, "big") + command
 
 
-def _unwrap(head: bytes, data: bytes) -> tuple[int | None, bytes]:
+def _split_wrapper(head: bytes, data: bytes) -> tuple[int | None, bytes]:
     if not data.startswith(head):
         return None, data
     return int.from_bytes(data[len(head) : len(head) + 8], "big"), data[len(head) + 8 :]
@@ -690,18 +692,20 @@ def _unwrap(head: bytes, data: bytes) -> tuple[int | None, bytes]:
 
 def split_epoch(data: bytes) -> tuple[int, bytes]:
     """Return the epoch of a command, and the command without it and without an identity."""
-    epoch, rest = _unwrap(_EPOCH_WRAPPER_PREFIX, data)
-    return epoch or 0, _unwrap(_IDENTITY_WRAPPER_PREFIX, rest)[1]
+    epoch, rest = _split_wrapper(_EPOCH_WRAPPER_PREFIX, data)
+    return epoch or 0, _split_wrapper(_IDENTITY_WRAPPER_PREFIX, rest)[1]
 
 
 def target_identity(data: bytes) -> int | None:
     """Return the identity that a command names, if it does."""
-    return _unwrap(_IDENTITY_WRAPPER_PREFIX, _unwrap(_EPOCH_WRAPPER_PREFIX, data[:_COMMAND_HEADER_PEEK_BYTES])[1])[0]
+    return _split_wrapper(
+        _IDENTITY_WRAPPER_PREFIX, _split_wrapper(_EPOCH_WRAPPER_PREFIX, data[:_COMMAND_HEADER_PEEK_BYTES])[1]
+    )[0]
 
 
 def encode_command(command: Command) -> bytes:
     """Encode a command. Limits are checked when it is decoded."""
-    tag = int(COMMANDS[type(command)].code)
+    tag = int(COMMAND_SPECS[type(command)].code)
     if isinstance(command, Transact):
         return dumps_interrupt_safe([tag, *_pack_transaction(command)])
     if isinstance(command, (Put, Delete)):
@@ -715,7 +719,7 @@ def encode_command(command: Command) -> bytes:
 def _pack_field(field: Any) -> Any:
     if not isinstance(field, tuple):
         return field
-    return pack_summary(field) if isinstance(field, Summary) else list(field)
+    return pack_summary(field) if isinstance(field, ShardSummary) else list(field)
 
 
 def _pack_transaction(command: Transact) -> list[list[Any]]:
@@ -723,7 +727,7 @@ def _pack_transaction(command: Transact) -> list[list[Any]]:
         [list(check) for check in command.checks],
         *(
             [
-                [STEPS[type(step)].code, *(_pack_transaction(step) if isinstance(step, Transact) else step)]
+                [STEP_SPECS[type(step)].code, *(_pack_transaction(step) if isinstance(step, Transact) else step)]
                 for step in steps
             ]
             for steps in (command.steps, command.otherwise)
@@ -738,10 +742,12 @@ def decode_command(data: bytes) -> Command:
 
 
 def _decode_wrapped(data: bytes) -> Command:
-    epoch, data = _unwrap(_EPOCH_WRAPPER_PREFIX, data)
-    identity, data = _unwrap(_IDENTITY_WRAPPER_PREFIX, data)
+    epoch, data = _split_wrapper(_EPOCH_WRAPPER_PREFIX, data)
+    identity, data = _split_wrapper(_IDENTITY_WRAPPER_PREFIX, data)
     command = _build_command(checked_array(loads(data, MAX_CBOR_ITEMS_PER_COMMAND)))
-    if epoch is not None and (COMMANDS[type(command)].sender is not _SENDER_CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
+    if epoch is not None and (
+        COMMAND_SPECS[type(command)].sender is not _SENDER_CONTROLLERS or not 0 < epoch <= MAX_EPOCH
+    ):
         raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
     if identity is not None and not (identity and isinstance(command, ShardHandoverCommand | DeleteShard)):
         raise CodecError("only a command that hands a shard over or deletes it names an identity, which is not 0")
@@ -782,7 +788,7 @@ def _bytes_span_at(data: bytes, at: int) -> tuple[int, int]:
 
 def _build_command(items: list[Any]) -> Command:
     tag, *fields = items or [None]
-    kind = _COMMAND_KIND_BY_TAG.get(tag) if type(tag) is int else None
+    kind = _COMMAND_SPEC_BY_TAG.get(tag) if type(tag) is int else None
     if kind is None:
         raise CodecError(f"unknown command {short_repr(tag)}")
     if issubclass(kind.cls, ShardHandoverCommand):  # the last field is the level, which the first level leaves out

@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 
 from shardkv.raftlog.codec import dumps, encode_head, read_head
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_STEPS
-from shardkv.wire.protocol import STEPS, SetStep, Tag, Transact
+from shardkv.wire.protocol import STEP_SPECS, SetStep, Tag, Transact
 
 _ENCODED_BATCH_PREFIX = dumps([int(Tag.TRANSACT), [], None, None])[:-2]
-_ENCODED_SET_STEP_PREFIX = dumps([STEPS[SetStep].code, None, None, None])[:-3]
+_ENCODED_SET_STEP_PREFIX = dumps([STEP_SPECS[SetStep].code, None, None, None])[:-3]
 _ENCODED_NO_TTL, _ENCODED_EMPTY_ELSE_STEPS = dumps(None), dumps([])
 _BYTES_BETWEEN_STEPS = _ENCODED_NO_TTL + _ENCODED_SET_STEP_PREFIX
 _ENCODED_BATCH_SUFFIX = _ENCODED_NO_TTL + _ENCODED_EMPTY_ELSE_STEPS

@@ -27,8 +27,8 @@ from shardkv.wire.limits import (
     checked_shard,
     checked_value,
 )
-from shardkv.wire.protocol import COMMANDS, STEPS, Command, GetStep, Method, Step, Transact
-from shardkv.wire.shard_copy import Summary, checked_copy_position, unpack_summary
+from shardkv.wire.protocol import COMMAND_SPECS, STEP_SPECS, Command, GetStep, Method, Step, Transact
+from shardkv.wire.shard_copy import ShardSummary, checked_copy_position, unpack_summary
 
 _CODE_BY_NUMBER = {int(code): code for code in Code}
 _OK = Code.OK  # Python 3.11 takes long to find the member of an enum
@@ -52,7 +52,7 @@ class Reply:
         return ": ".join([self.code.name, *(str(item)[:MAX_REASON_CHARS] for item in self.fields)])
 
 
-def reply_array(body: Any) -> list[Any]:
+def decode_reply_array(body: Any) -> list[Any]:
     """Return the array in a reply's body. The body of a reply to WRITE may be the bytes from the log. Raises
     `CodecError`."""
     return checked_array(loads(body) if type(body) is bytes else body)
@@ -60,7 +60,7 @@ def reply_array(body: Any) -> list[Any]:
 
 def decode_reply(body: Any, fields: int) -> Reply:
     """Decode a reply whose OK has `fields` fields. Raises `CodecError`."""
-    items = reply_array(body)
+    items = decode_reply_array(body)
     code = code_in(items)
     if code is None:
         raise CodecError(f"unknown reply code {items[0] if items else None!r:.60}")
@@ -94,7 +94,7 @@ OK_FIELD_COUNT_BY_METHOD: dict[Method, int] = {
 
 def ok_field_count(command: Command) -> int:
     """Return how many fields the OK reply to a command has."""
-    return COMMANDS[type(command)].ok_fields
+    return COMMAND_SPECS[type(command)].ok_fields
 
 
 def version_number_of(reply: Reply) -> int:
@@ -109,7 +109,7 @@ def reason_of(reply: Reply) -> str:
     return str(reply.fields[0]) if reply.fields else reply.code.name
 
 
-class Hint(NamedTuple):
+class WrongGroupHint(NamedTuple):
     """The fields of WRONG_GROUP: as of configuration `num`, the shard went to the group `gid` at `addresses`, if these
     are known."""
 
@@ -118,10 +118,10 @@ class Hint(NamedTuple):
     addresses: tuple[str, ...] | None
 
 
-def wrong_group_hint_of(reply: Reply) -> Hint:
+def wrong_group_hint_of(reply: Reply) -> WrongGroupHint:
     """Decode the hint in a WRONG_GROUP reply. Raises `CodecError`."""
     num, gid, addresses = reply.fields
-    return Hint(
+    return WrongGroupHint(
         checked_int(num, 0, MAX_CONFIG_NUM, "a number"),
         None if gid is None else checked_int(gid, 0, MAX_GID, "a group"),
         None if addresses is None else checked_addresses(addresses),
@@ -346,7 +346,7 @@ def _decode_step_result(step: Step, value: Any) -> StepResult:
         return KeyRead(checked_value(data), _decode_int(version, "a version"), _decode_ttl_ms(ttl_ms))
     if isinstance(step, Transact):
         return _decode_outcome(step, value)
-    if type(value) is not (wanted := STEPS[type(step)].result):
+    if type(value) is not (wanted := STEP_SPECS[type(step)].result):
         raise CodecError(f"the result of this step must be {wanted.__name__}, not {short_repr(value)}")
     result: StepResult = value
     return result
@@ -402,16 +402,16 @@ def get_many_results_of(count: int, reply: Reply) -> list[Versioned | Code | Non
     return found
 
 
-def has_values(reply: Reply) -> bool:
+def txn_reply_has_values(reply: Reply) -> bool:
     """Return whether there is a value of a key anywhere in the OK reply to a transaction."""
-    return _has_bytes(reply.fields[0])
+    return _contains_bytes(reply.fields[0])
 
 
-def _has_bytes(result: Any) -> bool:
+def _contains_bytes(result: Any) -> bool:
     if type(result) is not list:
         return type(result) is bytes
     kinds = set(map(type, result))
-    return bytes in kinds or (list in kinds and any(map(_has_bytes, result)))
+    return bytes in kinds or (list in kinds and any(map(_contains_bytes, result)))
 
 
 # --- shards -----------------------------------------------------------------------------------------------------------
@@ -442,7 +442,7 @@ class ShardPage(NamedTuple):
     patches: bytes | None = None
 
 
-class Holding(NamedTuple):
+class ListedShard(NamedTuple):
     """A shard's record in the reply to LIST_SHARDS. `state` is a `shardkv.machine.shards.State`, `brought_by` the
     change that brought its rows, and `gid` the group that it went to."""
 
@@ -458,16 +458,16 @@ class Holding(NamedTuple):
         return self.brought_by == self.num
 
 
-class Holdings(NamedTuple):
+class ShardListing(NamedTuple):
     """The reply to LIST_SHARDS: the group's epoch, the shards that were ever there, and the addresses of the groups
     that they went to."""
 
     epoch: int
-    shards: dict[int, Holding]
+    shards: dict[int, ListedShard]
     addresses: dict[int, tuple[str, ...]]
 
 
-def holdings_of(reply: Reply) -> Holdings:
+def shard_listing_of(reply: Reply) -> ShardListing:
     """Decode the OK reply to LIST_SHARDS."""
     epoch, rows, groups = reply.fields
     if type(rows) is not bytes:
@@ -479,8 +479,8 @@ def holdings_of(reply: Reply) -> Holdings:
         state, num, brought_by, changes = (_decode_int(field, "a number of a shard") for field in (*fields, changes))
         if gid is not None and _decode_int(gid, "a group") and gid not in addresses:
             raise CodecError(f"no addresses of group {gid}")
-        shards[checked_shard(shard)] = Holding(state, num, brought_by, gid, changes)
-    return Holdings(checked_int(epoch, 0, _UINT64_MAX, "an epoch"), shards, addresses)
+        shards[checked_shard(shard)] = ListedShard(state, num, brought_by, gid, changes)
+    return ShardListing(checked_int(epoch, 0, _UINT64_MAX, "an epoch"), shards, addresses)
 
 
 def statuses_of(reply: Reply) -> list[ShardStatus]:
@@ -497,7 +497,7 @@ def _decode_shard_status(row: Any) -> ShardStatus:
     return ShardStatus(checked_shard(shard), state, num, gid, rows, size, sessions, tick)
 
 
-def summary_of(reply: Reply) -> Summary:
+def freeze_summary_of(reply: Reply) -> ShardSummary:
     """Decode the OK reply to FREEZE."""
     return unpack_summary(reply.fields[0])
 

@@ -14,7 +14,7 @@ from shardkv.wire.limits import (
 )
 
 
-class Summary(NamedTuple):
+class ShardSummary(NamedTuple):
     """What a frozen shard contains. The source sends it, and the target compares its copy with it.
 
     `size` counts the bytes of all keys and values, and 8 for each expiry time. `hash` and `session_hash` are sums over
@@ -36,7 +36,7 @@ class Summary(NamedTuple):
     floor: int = 0
 
 
-EMPTY_SUMMARY = Summary(0, 0, bytes(16), 0, bytes(16), 0, 0, 0, 0, 0, b"")
+EMPTY_SUMMARY = ShardSummary(0, 0, bytes(16), 0, bytes(16), 0, 0, 0, 0, 0, b"")
 """The summary of a shard that nobody ever wrote to."""
 
 _COUNTER_BITS_PER_CONFIG = 40
@@ -54,7 +54,7 @@ def is_without_counter_jump(before: int, after: int) -> bool:
     return before <= after and before >> _COUNTER_BITS_PER_CONFIG == after >> _COUNTER_BITS_PER_CONFIG
 
 
-def summary_without_source(num: int) -> Summary:
+def new_empty_shard_summary(num: int) -> ShardSummary:
     """Return the summary with which change `num` creates a shard that has no source.
 
     The shard may have existed before, and clients may repeat writes from that time. So its ticks start at `num` *
@@ -66,7 +66,7 @@ def summary_without_source(num: int) -> Summary:
     return EMPTY_SUMMARY._replace(tick=count, horizon=count, changes=count, removed=count)
 
 
-def restored_summary_with_floor(summary: Summary, floor: int) -> Summary:
+def restored_summary_with_floor(summary: ShardSummary, floor: int) -> ShardSummary:
     """Return the summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
 
     The shard has changed since the copy was made. `floor` must be above all versions and ticks that it has reached.
@@ -79,13 +79,13 @@ def restored_summary_with_floor(summary: Summary, floor: int) -> Summary:
     return rows._replace(tick=floor, horizon=floor, changes=floor, removed=floor, floor=floor)
 
 
-def pack_summary(summary: Summary) -> list[Any]:
+def pack_summary(summary: ShardSummary) -> list[Any]:
     """Encode the summary as an array. Without a floor it has 11 items, as the programs before level 4 need."""
     items: list[Any] = list(summary)
     return items if summary.floor else items[:-1]
 
 
-def unpack_summary(value: Any) -> Summary:
+def unpack_summary(value: Any) -> ShardSummary:
     """Decode a summary. Raises `CodecError`."""
     items, floor = (value[:11], value[11]) if len(checked_array(value)) == 12 else (value, 0)
     rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, last = checked_array(
@@ -97,7 +97,9 @@ def unpack_summary(value: Any) -> Summary:
         if type(found) is not bytes or len(found) != 16:
             raise CodecError(f"a hash must be 16 bytes, not {short_repr(found)}")
     at = checked_shard_position(last)
-    return Summary(rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, at, floor)
+    return ShardSummary(
+        rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, at, floor
+    )
 
 
 def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
@@ -143,7 +145,7 @@ def is_frozen_position(position: bytes) -> bool:
     return b"" < position < _LIVE_POSITION_PREFIX
 
 
-def split_position(position: bytes) -> tuple[bytes, int]:
+def split_live_copy_position(position: bytes) -> tuple[bytes, int]:
     """Split the result of `encode_live_copy_position` into its position and its mark. An ordinary position has the mark
     0."""
     if not is_live_position(position):
@@ -155,6 +157,6 @@ def checked_copy_position(value: Any) -> bytes:
     """Return `value` if it is an ordinary or a live position. Raises `CodecError`."""
     if type(value) is not bytes or value < _LIVE_POSITION_PREFIX:
         return checked_shard_position(value)
-    if len(value) <= _CHANGE_MARK_BYTES or checked_shard_position(split_position(value)[0])[:1] > b"\0":
+    if len(value) <= _CHANGE_MARK_BYTES or checked_shard_position(split_live_copy_position(value)[0])[:1] > b"\0":
         raise CodecError(f"not the position of a copy: {short_repr(value)}")
     return value

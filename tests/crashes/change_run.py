@@ -24,7 +24,7 @@ from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.simulate.ledger import Ledger, RecordingMachine
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_points
+from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watch_named_points
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.network import SimNetwork
@@ -112,7 +112,7 @@ class ChangeRun:
                 self.reach(f"a {kind} from {source} to {target}")
 
         net.on_event = arrives
-        with watching_points(self.controllers, self.at_point):
+        with watch_named_points(self.controllers, self.at_point):
             async with trio.open_nursery() as nursery:
                 for task in (self.keep_writing, self.cancel, self.restart):
                     nursery.start_soon(task)

@@ -13,7 +13,7 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, encode_command
-from shardkv.wire.shard_copy import summary_without_source
+from shardkv.wire.shard_copy import new_empty_shard_summary
 from tests.support.reconfiguration import hook_move_step, record_outcome
 
 pytestmark = pytest.mark.virtual
@@ -74,7 +74,7 @@ def test_a_group_that_serves_an_old_copy_does_not_block_the_cancel():
         cluster, controller = await started(world, 1, 2)
         await controller.join({2: cluster._servers(2)})
         await controller.leave([2])
-        old = encode_command(Install(SHARDS // 2, 1, summary_without_source(1), level=controller._level()))
+        old = encode_command(Install(SHARDS // 2, 1, new_empty_shard_summary(1), level=controller._level()))
         group = controller.directory.group_at(1, tuple(cluster._servers(1)))
         assert await group.command(old, deadline_s=5) == [Code.OK]
         await is_refused_and_cancelled(cluster, controller, SHARDS // 2)

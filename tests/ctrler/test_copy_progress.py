@@ -18,12 +18,12 @@ from shardkv.ctrler.copy_progress import (
     MAX_SENT_TO_SHARD_SIZE_RATIO,
     RENEW_CHANGE_TRACKING_INTERVAL_S,
     RESTART_COPY_PAGE,
-    Action,
+    CopyAction,
     CopyProgress,
     fits_a_page,
 )
 from shardkv.raftlog.features import LIVE_MOVES
-from shardkv.wire.limits import MAX_COPY_ROWS
+from shardkv.wire.limits import MAX_SHARD_PAGE_ROWS
 from shardkv.wire.replies import ShardPage, ShardStatus
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, encode_live_copy_position
 
@@ -35,7 +35,14 @@ LIVE = encode_live_copy_position(HALF, 1)
 POSITIONS = b"", LIVE, HALF, END
 TIMES = 0.0, RENEW_CHANGE_TRACKING_INTERVAL_S
 """Each NOTE is at 0, so the next one is due only at the second time."""
-WITH_ROOM = Action.CATCH_UP, Action.RECHECK, Action.FREEZE, Action.COPY_FROZEN, Action.INSTALL, Action.RESTART
+WITH_ROOM = (
+    CopyAction.CATCH_UP,
+    CopyAction.RECHECK,
+    CopyAction.FREEZE,
+    CopyAction.COPY_FROZEN,
+    CopyAction.INSTALL,
+    CopyAction.RESTART,
+)
 
 ROWS = ShardPage(bytes(PAGE), LIVE, True, patches=b"")
 DELETES = ShardPage(b"", LIVE, True, patches=b"x")
@@ -68,24 +75,24 @@ def answers(copy):
     """What can come of the action without a fault. Clients may write at any speed, even until the source's notes
     overflow."""
     match copy.action:
-        case Action.PROBE | Action.RECHECK:
+        case CopyAction.PROBE | CopyAction.RECHECK:
             return [event("probed", copy.position)]
-        case Action.RESTART:
+        case CopyAction.RESTART:
             return [event("probed", b"")]
-        case Action.MEASURE:
+        case CopyAction.MEASURE:
             kinds = product(("serving", "frozen"), (SMALL, LARGE))
             return [event("measured", ShardStatus(0, state, 1, None, 0, size, 0, 0), 0.0) for state, size in kinds]
-        case Action.NOTE:
+        case CopyAction.NOTE:
             return [event("tracking_started", 0, size, 0.0) for size in (SMALL, LARGE)]
-        case Action.COPY_LIVE | Action.CATCH_UP:
+        case CopyAction.COPY_LIVE | CopyAction.CATCH_UP:
             return [events for page in (ROWS, DELETES, CAUGHT_UP, RESTART_COPY_PAGE) for events in sent(copy, page)]
-        case Action.RESERVE:
+        case CopyAction.RESERVE:
             return [event("reserved", waited=waited) for waited in (False, True)]
-        case Action.FREEZE:
+        case CopyAction.FREEZE:
             return [event("frozen", EMPTY_SUMMARY._replace(last=END))]
-        case Action.COPY_FROZEN:
+        case CopyAction.COPY_FROZEN:
             return sent(copy, FROZEN_AFTER[copy.position])
-        case Action.INSTALL:
+        case CopyAction.INSTALL:
             return [event("installed")]
     return []
 
@@ -94,19 +101,19 @@ def faults(copy):
     """Another controller has changed the position, the source has lost its notes, there is no room, or the copy is
     wrong."""
     match copy.action:
-        case Action.PROBE | Action.RECHECK | Action.RESTART:
+        case CopyAction.PROBE | CopyAction.RECHECK | CopyAction.RESTART:
             return [event("probed", position) for position in POSITIONS]
-        case Action.MEASURE:
+        case CopyAction.MEASURE:
             return [event("measured", None, 0.0)]
-        case Action.COPY_LIVE | Action.CATCH_UP | Action.COPY_FROZEN:
+        case CopyAction.COPY_LIVE | CopyAction.CATCH_UP | CopyAction.COPY_FROZEN:
             late = ROWS._replace(last=encode_live_copy_position(HALF, 0))
             return [
                 *sent(copy, RESTART_COPY_PAGE),
                 *(events for position in POSITIONS for events in sent(copy, late, at=position)),
             ]
-        case Action.RESERVE if copy.waits_for_room and copy.room_timeout_s < inf:
+        case CopyAction.RESERVE if copy.waits_for_room and copy.room_timeout_s < inf:
             return [event("no_room", copy.room_timeout_s)]
-        case Action.INSTALL:
+        case CopyAction.INSTALL:
             return [event("refused", "it differs"), *(event("probed", position) for position in POSITIONS[:-1])]
     return []
 
@@ -133,7 +140,7 @@ def search():
     while left:
         copy = left.pop()
         usual, following = answers(copy), follows[state_of(copy)]
-        assert usual or copy.action is Action.DONE
+        assert usual or copy.action is CopyAction.DONE
         assert copy.holds_room == (copy.action in WITH_ROOM), "it would wait for itself, or freeze beyond the limit"
         for number, events in enumerate(usual + faults(copy)):
             after = clone(copy)
@@ -192,7 +199,7 @@ def test_only_the_events_of_the_table_end_an_action():
     table = set(re.findall(r"^ +([A-Z_]+) +([a-z_]+)", copy_progress.__doc__, re.MULTILINE))
     events = {"probed": [b""], "measured": [None, 0], "tracking_started": [0, 0, 0], "pages_ended": [0], "no_room": [0]}
     events |= {"reserved": [], "frozen": [EMPTY_SUMMARY], "refused": [""]}
-    for action, (name, args) in product(Action, events.items()):
+    for action, (name, args) in product(CopyAction, events.items()):
         if (action.name, name) not in table:
             copy = live_copy()
             copy.action = action
@@ -202,7 +209,7 @@ def test_only_the_events_of_the_table_end_an_action():
 
 def test_a_shard_is_small_up_to_a_full_page():
     assert fits_a_page(0, PAGE, PAGE) and not fits_a_page(0, PAGE + 1, PAGE)
-    assert fits_a_page(MAX_COPY_ROWS, 0, 1 << 20) and not fits_a_page(MAX_COPY_ROWS + 1, 0, 1 << 20)
+    assert fits_a_page(MAX_SHARD_PAGE_ROWS, 0, 1 << 20) and not fits_a_page(MAX_SHARD_PAGE_ROWS + 1, 0, 1 << 20)
 
 
 def test_a_live_copy_rests_for_one_size_of_its_shard_and_falls_back_beyond_several_unless_it_has_caught_up():
@@ -262,14 +269,14 @@ def test_a_copy_that_has_begun_stays_live_and_keeps_its_phase_if_the_shard_shrin
     copy.page_sent(DELETES, LIVE, None, PAGE)
     copy.pages_ended(RENEW_CHANGE_TRACKING_INTERVAL_S)
     copy.tracking_started(0, SMALL, RENEW_CHANGE_TRACKING_INTERVAL_S)
-    assert (copy.action, copy.phase) == (Action.COPY_LIVE, "catching up")
+    assert (copy.action, copy.phase) == (CopyAction.COPY_LIVE, "catching up")
 
 
 def test_a_live_copy_that_another_controller_has_frozen_waits_for_no_room_and_is_no_fallback():
     copy = live_copy()
     copy.page_sent(ROWS, HALF, None, PAGE)
     copy.pages_ended(0.0)
-    assert (copy.action, copy.waits_for_room) == (Action.RESERVE, False)
+    assert (copy.action, copy.waits_for_room) == (CopyAction.RESERVE, False)
     copy.reserved(waited=False)
     copy.frozen(EMPTY_SUMMARY._replace(size=2 * MAX_FROZEN_BYTES_PER_GROUP, last=END))
     for _ in range(2 * MAX_SENT_TO_SHARD_SIZE_RATIO):

@@ -7,7 +7,7 @@ import trio
 
 from shardkv.config import MAX_SERVERS_PER_GROUP
 from shardkv.ctrler.config_store import addresses_key
-from shardkv.ctrler.identities import any_has_identity, group_views
+from shardkv.ctrler.identities import any_peer_has_identity, fetch_group_views
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog import features
 from shardkv.wire.codes import Code, error
@@ -168,11 +168,11 @@ async def test_a_twin_at_the_address_of_a_dead_member_is_forgotten(rig):
 async def test_one_peer_with_the_identity_is_enough_and_a_refusal_shows_none(rig):
     rig[1].box.do(Identify(5))
     rig[2].before(Method.IDENTITY, error(Code.BAD_REQUEST, "unknown method"))
-    views = await group_views("ab", {"a": rig.group_of(1), "b": rig.group_of(2)}.get)
+    views = await fetch_group_views("ab", {"a": rig.group_of(1), "b": rig.group_of(2)}.get)
     assert [view.identity for view in views.values()] == [5, None]
     rig[2].down = True
     with trio.fail_after(0.1):
-        assert await any_has_identity([rig.group_of(2), rig.group_of(1)], 5)
+        assert await any_peer_has_identity([rig.group_of(2), rig.group_of(1)], 5)
 
 
 @on_fakes

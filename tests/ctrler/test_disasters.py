@@ -7,14 +7,14 @@ import trio
 
 from shardkv.config import MAX_CONFIG_NUM
 from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, CancelMode, CleanupTask
-from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restoring
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restore_in_progress
 from shardkv.ctrler.rebuild import WAIT_FOR_MORE_GROUPS_S, OwnerUnknown, Rebuild, decide_owners
 from shardkv.ctrler.recovery import (
     forward_command_to_group,
     recorded_recoveries,
-    recover,
+    recover_groups,
     require_all_or_no_left_out_groups,
-    retire,
+    retire_groups,
 )
 from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REPAIRS_KEY
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
@@ -36,7 +36,7 @@ from shardkv.wire.protocol import (
     RaiseFloor,
     encode_command,
 )
-from shardkv.wire.replies import Holding, Holdings
+from shardkv.wire.replies import ListedShard, ShardListing
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, counter_base_of_config
 from tests.ctrler.fakes import at, on_fakes, peers, silence
 
@@ -54,11 +54,11 @@ def asked(request, *lost, empty=True):
 
 
 async def give_up(controller, *gids, arrived=(), request=None, level=HIGHEST_LEVEL):
-    await retire(controller, gids, frozenset(arrived), request, level)
+    await retire_groups(controller, gids, frozenset(arrived), request, level)
 
 
 async def recovery(rig, controller, wanted, request=b"r"):
-    return await rig.begin(recover, controller, wanted, request, HIGHEST_LEVEL, wait_s=0.1)
+    return await rig.begin(recover_groups, controller, wanted, request, HIGHEST_LEVEL, wait_s=0.1)
 
 
 async def install(controller, *shards):
@@ -375,7 +375,10 @@ async def test_a_recovery_ends_when_the_targets_serve_all_its_shards(rig):
     assert [(one.num, one.done) for one in await recorded_recoveries(controller)] == [(2, True)]
     assert not rig[1].got(ListShards)
     assert await controller.move(0, 3) == 3
-    assert [await recover(controller, order(2), request, HIGHEST_LEVEL) for request in (b"r", b"other")] == [2, 3]
+    assert [await recover_groups(controller, order(2), request, HIGHEST_LEVEL) for request in (b"r", b"other")] == [
+        2,
+        3,
+    ]
 
 
 @on_fakes
@@ -446,7 +449,7 @@ async def test_a_recovery_that_cannot_work_is_refused_for_good_and_posts_nothing
     await give_up(controller, *retired)
     for again in (wanted, order(7)):
         with pytest.raises(Refused, match=why):
-            await recover(controller, again, b"r", HIGHEST_LEVEL)
+            await recover_groups(controller, again, b"r", HIGHEST_LEVEL)
     assert (await controller.status()).next == 1
 
 
@@ -496,7 +499,7 @@ async def test_a_recovery_is_refused_if_the_member_cannot_serve_that_copy(rig, c
     controller = await frozen_copy_of_a_lost_shard(rig)
     rig[1].before(call, trouble or (lambda: rig[1].box.do(DeleteShard(0, 2)) and None))
     with pytest.raises(Refused, match=why):
-        await recover(controller, order(2, held={0: 1}), b"r", HIGHEST_LEVEL)
+        await recover_groups(controller, order(2, held={0: 1}), b"r", HIGHEST_LEVEL)
     assert (await controller.status()).next == 2
 
 
@@ -510,15 +513,15 @@ async def test_the_first_request_for_a_group_excludes_others_until_it_is_cancell
     with pytest.raises(Refused, match="recovery of group 2 from --empty is unfinished"):
         await give_up(controller, 2, request=other)
     with pytest.raises(Refused, match="another request came first"):
-        await recover(controller, order(2), b"", HIGHEST_LEVEL)
+        await recover_groups(controller, order(2), b"", HIGHEST_LEVEL)
     controller.records.store.before("request/61", partial(trio.sleep, 1))
     refusing = await rig.begin(controller.records.refuse, b"a", "it was cancelled")
     with pytest.raises(Maybe, match="being cancelled"):
-        await recover(controller, order(2), b"a", HIGHEST_LEVEL)
+        await recover_groups(controller, order(2), b"a", HIGHEST_LEVEL)
     await refusing.end()
     for again in (
         partial(give_up, controller, 2, request=first),
-        partial(recover, controller, order(2), b"a", HIGHEST_LEVEL),
+        partial(recover_groups, controller, order(2), b"a", HIGHEST_LEVEL),
     ):
         with pytest.raises(Refused, match="it was cancelled"):
             await again()
@@ -571,7 +574,7 @@ async def test_a_rebuild_is_for_empty_controllers_or_comes_right_after_another(r
 
 @on_fakes
 async def test_a_rebuild_does_not_replace_an_unfinished_restore(rig):
-    await rig.controller().records.store.put(RESTORE_IN_PROGRESS_KEY, pack_restoring("a backup", [1]), 0)
+    await rig.controller().records.store.put(RESTORE_IN_PROGRESS_KEY, pack_restore_in_progress("a backup", [1]), 0)
     with pytest.raises(Refused, match="restore of this cluster is not finished"):
         await rebuild(rig, 1)
 
@@ -685,15 +688,15 @@ async def test_a_frozen_copy_of_a_lost_shard_is_kept_until_a_recovery_has_brough
 
 
 def serving(num, brought_by):
-    return Holding(State.SERVING, num, brought_by, None, 0)
+    return ListedShard(State.SERVING, num, brought_by, None, 0)
 
 
 def frozen(num, to, brought_by=1):
-    return Holding(State.FROZEN, num, brought_by, to, 0)
+    return ListedShard(State.FROZEN, num, brought_by, to, 0)
 
 
 def deleted(num, to=None, brought_by=0):
-    return Holding(State.DELETED, num, brought_by, to, 0)
+    return ListedShard(State.DELETED, num, brought_by, to, 0)
 
 
 @pytest.mark.parametrize(
@@ -721,7 +724,7 @@ def deleted(num, to=None, brought_by=0):
 )
 def test_a_frozen_or_deleted_shard_gets_an_owner_only_if_no_later_copy_can_exist(records, lost, owner):
     addresses = {gid: (f"at-{gid}",) for gid in range(1, 10)}
-    found = {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in enumerate(records, 1)}
+    found = {gid: ShardListing(0, {0: one} if one else {}, addresses) for gid, one in enumerate(records, 1)}
     if owner is None:
         with pytest.raises(OwnerUnknown):
             decide_owners(1, found, lost)

@@ -19,7 +19,7 @@ from shardkv.peer.standing import ControllerCheckIn, Retired, StoredEpochAndShar
 from shardkv.places import Contacts
 from shardkv.raftlog.net.base import TurnedAway
 from shardkv.tools.simulate.duplicate_group import start_duplicate_group
-from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_controllers, group_addresses
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -36,7 +36,7 @@ def after_the_return(body):
     async def whole(old, stack):
         old.store.crash()
         old.group(2).crash()
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         await api.rebuild(new.controller_client(), group_addresses(old), [2])
         await recover(new, [2], [source_from_disk(old, stack, 2)])
         old.store.start()
@@ -129,7 +129,7 @@ def test_a_client_leaves_old_controllers_that_answer_when_its_group_restarts_wit
         kv, group = old.client(deadline_s=5.0), old.group(1)
         await kv.put("k", b"v")
         old.store.crash()
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         await api.rebuild(new.controller_client(), group_addresses(old), [])
         old.store.start()
         await old.store.wait_leader()
@@ -155,7 +155,7 @@ def test_a_client_leaves_old_controllers_also_if_its_group_was_down_for_many_rou
         kv, group = old.client(deadline_s=1.0), old.group(1)
         await kv.put("k", b"v", deadline_s=5)
         old.store.crash()
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         await api.rebuild(new.controller_client(), group_addresses(old), [])
         old.store.start()
         await old.store.wait_leader()
@@ -272,7 +272,7 @@ def test_a_client_with_an_old_file_finds_the_controllers_through_the_other_peers
 def test_the_repairs_are_those_of_the_new_controllers_also_in_a_first_call():
     async def body(old, new):
         control = api.ControllerClient(rpc_of(old), (*old.controllers, *new.controllers), Random(1))
-        assert (await api.repairs(control))[1] == {2}
+        assert (await api.fetch_repairs(control))[1] == {2}
 
     after_the_return(body)
 
@@ -396,7 +396,7 @@ def test_new_controllers_that_were_down_at_the_first_call_are_found_when_the_old
         oldest.store.crash()
         oldest.group(2).crash()
         old.store.crash()
-        new = with_new_controllers(old, "newer")
+        new = copy_with_new_controllers(old, "newer")
         num = await api.rebuild(new.controller_client(), {1: group_addresses(old)[1]}, [])
         new.store.crash()
         old.store.start()

@@ -15,7 +15,7 @@ from shardkv.ctrler.config_store import (
     unpack_config,
     unpack_outcome,
 )
-from shardkv.ctrler.first_change import unpack_restoring
+from shardkv.ctrler.first_change import unpack_restore_in_progress
 from shardkv.ctrler.methods import MAX_DESCRIPTION_CHARS, METHODS, ControllerMethod
 from shardkv.errors import Maybe, Refused
 from shardkv.raftlog.codec import CodecError, dumps
@@ -78,7 +78,7 @@ def test_arguments_are_taken_up_to_their_limits(method, good, bad):
         (unpack_config, [["{}"], [7]]),
         (unpack_outcome, [["1", "why"], [1, b"why"], [-1]]),
         (partial(unpack_addresses_and_identity, cluster=b""), [[["a"], b""], [{1: "a"}, b""], [{"a": 1}, b""]]),
-        (unpack_restoring, [[b"backup", [1]], ["backup", ["1"]]]),
+        (unpack_restore_in_progress, [[b"backup", [1]], ["backup", ["1"]]]),
     ],
 )
 def test_a_record_with_a_field_of_another_type_is_refused(unpack, records):
@@ -117,7 +117,7 @@ def client_of(*replies):
             [[[1, CONFIG.encode(), b"", 0, 0]], [[1, CONFIG, b"", "0", 0]], [[1, "{}", b"", 0, 0]]],
         ),
         (ControllerClient.status, [[], {**STATUS, "left": []}]),
-        (api.cluster_id, [{}, {"cluster": "not hex"}]),
+        (api.fetch_cluster_id, [{}, {"cluster": "not hex"}]),
     ],
 )
 async def test_a_reply_of_another_format_is_refused(call, replies):
@@ -132,7 +132,9 @@ async def test_an_unknown_state_of_a_request_is_refused(fields):
         await client_of([0, *fields]).request_state(b"r")
 
 
-@pytest.mark.parametrize(("call", "nothing"), [(api.repairs, ([], set())), (api.overview, ("", "", {}, ()))])
+@pytest.mark.parametrize(
+    ("call", "nothing"), [(api.fetch_repairs, ([], set())), (api.fetch_overview, ("", "", {}, ()))]
+)
 async def test_controllers_of_an_earlier_release_have_nothing_to_tell_but_a_refusal_is_raised(call, nothing):
     assert await call(client_of(OLD)) == nothing
     with pytest.raises(Refused, match="no"):

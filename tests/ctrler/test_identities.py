@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from shardkv.ctrler import api
-from shardkv.ctrler.first_change import is_renewed, pack_restoring, renewed_incarnation
+from shardkv.ctrler.first_change import is_renewed_incarnation, pack_restore_in_progress, renewed_incarnation
 from shardkv.ctrler.methods import ControllerMethod
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import GroupMachine
@@ -22,7 +22,7 @@ from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.backup.restore import announce_restore
 from shardkv.tools.inspect.disk.entry_text import EntryFormatter
 from shardkv.tools.simulate.duplicate_group import check_duplicate_refused, start_duplicate_group
-from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_controllers, group_addresses
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
@@ -164,13 +164,13 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
         await control.init({1: real._addresses})
         twin = start_duplicate_group(cluster, 1)
         await control.report(1, {"server-1-0": twin._addresses[0]})
-        assert not identity_of(real) and not (await api.overview(control)).groups_without_identity
+        assert not identity_of(real) and not (await api.fetch_overview(control)).groups_without_identity
         with pytest.raises(Refused, match="group 1 at server-1-0-twin: it does not hold shard 0"):
             await api.upgrade_cluster_level(control, HIGHEST_LEVEL)
-        assert not identity_of(twin) and (await api.overview(control)).groups_without_identity == (1,)
+        assert not identity_of(twin) and (await api.fetch_overview(control)).groups_without_identity == (1,)
         await control.report(1, {"server-1-0": real._addresses[0]})
         await api.upgrade_cluster_level(control, HIGHEST_LEVEL)
-        assert identity_of(real) and not (await api.overview(control)).groups_without_identity
+        assert identity_of(real) and not (await api.fetch_overview(control)).groups_without_identity
         await check_duplicate_refused(cluster, twin)
 
     simulate(main, limit_s=200.0)
@@ -180,22 +180,22 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
 def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_know_them():
     async def body(old, _):
         old.store.crash()
-        new = with_new_controllers(old, renewed=True, level=features.GROUP_IDENTITIES - 1)  # by files from before
+        new = copy_with_new_controllers(old, renewed=True, level=features.GROUP_IDENTITIES - 1)  # by files from before
         control, spare = new.controller_client(), start_duplicate_group(new, 3)
         for change in (control.init, control.join):
             with pytest.raises(Refused, match=r"were renewed.*`shardkv ctrl rebuild`"):
                 await change({3: spare._addresses})
-        assert (await api.overview(control)).pending_work == "rebuild" and "ctrl rebuild" in (await control.status())[
-            "trouble"
-        ]
+        assert (await api.fetch_overview(control)).pending_work == "rebuild" and "ctrl rebuild" in (
+            await control.status()
+        )["trouble"]
         # As its peers do.
         await control._group.call(ControllerMethod.STANDING, [2, group_addresses(old)[2]], deadline_s=5)
-        assert (await api.overview(control)).peers == {2: group_addresses(old)[2]}
+        assert (await api.fetch_overview(control)).peers == {2: group_addresses(old)[2]}
         with pytest.raises(Refused, match="group 2 answers, and has shards: leave out --lost 2"):
             await api.rebuild(control, group_addresses(old), [2])
         await api.rebuild(control, group_addresses(old), [])
         await control.join({3: spare._addresses})
-        assert (await api.overview(control))[::3] == ("", ())
+        assert (await api.fetch_overview(control))[::3] == ("", ())
         await check_duplicate_refused(new, start_duplicate_group(new, 1))
 
     in_a_cluster(body)
@@ -210,7 +210,7 @@ def test_half_restored_controllers_refuse_a_join_and_a_rebuild():
         assert await begin({1: ["a"], 2: ["b"]}) == await begin({1: ["a"], 2: ["b"], 3: ["c"]}) == {1: ["a"], 2: ["b"]}
         with pytest.raises(Refused, match="has begun with group 2"):
             await begin({1: ["a"]})
-        assert (await api.overview(control))[:2] == ("restore", "restore:ab:7")
+        assert (await api.fetch_overview(control))[:2] == ("restore", "restore:ab:7")
         with pytest.raises(Refused, match="run `shardkv restore` again"):
             await control.init({1: group._addresses})
         with pytest.raises(Refused, match="run `shardkv restore` again"):
@@ -218,7 +218,7 @@ def test_half_restored_controllers_refuse_a_join_and_a_rebuild():
 
     simulate(main, limit_s=200.0)
     told = EntryFormatter(controller=True).format_encoded(
-        encode_command(Put(b"restoring", pack_restoring("restore:ab:7", [1])))
+        encode_command(Put(b"restoring", pack_restore_in_progress("restore:ab:7", [1])))
     )
     assert told == "a restore begins: restore:ab:7"
 
@@ -226,7 +226,11 @@ def test_half_restored_controllers_refuse_a_join_and_a_rebuild():
 @pytest.mark.parametrize("least", [1, (1 << 32) - 1, 1 << 62])
 def test_a_renewed_incarnation_is_known_and_not_lower(least):
     new = renewed_incarnation(least)
-    assert is_renewed(new) and not is_renewed(least) and least < new == renewed_incarnation(new) < least + (1 << 32)
+    assert (
+        is_renewed_incarnation(new)
+        and not is_renewed_incarnation(least)
+        and least < new == renewed_incarnation(new) < least + (1 << 32)
+    )
 
 
 @pytest.mark.medium

@@ -18,8 +18,8 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli import ctrl
-from shardkv.tools.cli.change_progress import progress_bar, shard_lines
-from shardkv.tools.simulate.ledger import CORRUPTIBLE_VALUE, Ledger, RecordingMachine
+from shardkv.tools.cli.change_progress import moving_shard_lines, progress_bar
+from shardkv.tools.simulate.ledger import VALUE_CORRUPTED_IN_MOVES, Ledger, RecordingMachine
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import LiveChunk
@@ -39,7 +39,7 @@ class Scene:
         self.restarts = 0
 
     async def write(self, keys):
-        rows = {b"%04d" % key: CORRUPTIBLE_VALUE + self.rng.randbytes(60) for key in keys}
+        rows = {b"%04d" % key: VALUE_CORRUPTED_IN_MOVES + self.rng.randbytes(60) for key in keys}
         for key, version in (await self.kv.put_many(rows, check=True)).items():
             self.known[key] = rows[key], version
 
@@ -148,8 +148,8 @@ def test_the_status_does_not_advise_to_forget_a_member(monkeypatch):
 def test_the_commands_show_progress_also_for_older_controllers():
     old = {"steps": [[3, "copy", 2, 0.1]]}
     new = old | {"copies": [[3, "copying", 2_000_000, 12_000_000]], "moved": [1, 8_000_000]}
-    assert (shard_lines(old), progress_bar(old)) == (["  shard 3: copy at group 2 for 0.1 s"], "")
-    assert shard_lines(new) == ["  shard 3: copying, 2.0 of 12.0 MB copied; copy at group 2 for 0.1 s"]
+    assert (moving_shard_lines(old), progress_bar(old)) == (["  shard 3: copy at group 2 for 0.1 s"], "")
+    assert moving_shard_lines(new) == ["  shard 3: copying, 2.0 of 12.0 MB copied; copy at group 2 for 0.1 s"]
     assert progress_bar(new) == "[##########          ] 10.0 of 20.0 MB, shards: 1 copying, 1 moved"
 
 
@@ -276,7 +276,7 @@ def test_a_backup_does_not_wait_for_a_live_copy():
         if number == 3:
             await ClusterBackup(scene.kv._router, lambda: 0).write(stream, Header(b"id", 1, 1, 0))
 
-    assert moved(back_up).fallbacks == 0 and stream.getvalue().count(CORRUPTIBLE_VALUE) == 100
+    assert moved(back_up).fallbacks == 0 and stream.getvalue().count(VALUE_CORRUPTED_IN_MOVES) == 100
 
 
 @pytest.mark.medium

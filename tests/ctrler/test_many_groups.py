@@ -10,7 +10,7 @@ import trio
 from shardkv.config import ShardConfig
 from shardkv.ctrler.attempt import MAX_CONCURRENT_MOVES
 from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, pack_config, unpack_config
-from shardkv.ctrler.fan_out import MAX_BATCHES, in_batches
+from shardkv.ctrler.fan_out import MAX_BATCHES, for_all_in_batches
 from shardkv.ctrler.first_change import require_unused_groups
 from shardkv.errors import Refused
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
@@ -92,7 +92,7 @@ async def test_many_groups_take_few_turns(groups, autojump_clock):
         await trio.sleep(1)
         done.append(gid)
 
-    await in_batches(range(groups), work)
+    await for_all_in_batches(range(groups), work)
     assert sorted(done) == list(range(groups))
     assert trio.current_time() <= MAX_BATCHES
 
@@ -104,4 +104,4 @@ async def test_the_first_group_that_fails_is_named(autojump_clock):
             raise Refused(f"group {gid}")
 
     with pytest.raises(Refused, match="group 30"):
-        await in_batches(range(400), work)
+        await for_all_in_batches(range(400), work)

@@ -10,7 +10,7 @@ from shardkv.config import MAX_SERVERS_PER_GROUP
 from shardkv.ctrler.api import Repair
 from shardkv.ctrler.change_queue import ABANDONED_AFTER_S, MAX_CALLS_PER_CHANGE
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, TOKENS_KEY
-from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restoring
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restore_in_progress
 from shardkv.ctrler.leader_loop import IDLE_POLL_S, MAX_CLEANUP_RETRY_S
 from shardkv.ctrler.methods import METHODS, ControllerMethod
 from shardkv.ctrler.repairs import RECOVERY_KIND, REPAIRS_KEY
@@ -373,7 +373,7 @@ async def test_controllers_without_a_configuration_show_the_last_peers_that_call
     names = [{f"server-1-{number}": f"at-{number}"} for number in range(MAX_SERVERS_PER_GROUP + 1)]
     for name in (None, *names[:-1], names[-2], names[-1]):
         assert len(peer.send(ControllerMethod.STANDING, 1, name).body) == 6
-    rig.solo.box.do(Put(RESTORE_IN_PROGRESS_KEY.encode(), pack_restoring("a backup", [1])))
+    rig.solo.box.do(Put(RESTORE_IN_PROGRESS_KEY.encode(), pack_restore_in_progress("a backup", [1])))
     last = {name: address for one in names[1:] for name, address in one.items()}
     assert await peer.ask(ControllerMethod.OVERVIEW) == [0, "restore", "a backup", [[1, last]], []]
 

@@ -21,37 +21,37 @@ from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_controllers, group_addresses
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import DeleteShard, ListShards, Put, decode_command, encode_command, wrap_with_epoch
-from shardkv.wire.replies import Holding, Holdings
+from shardkv.wire.replies import ListedShard, ShardListing
 from tests.support.recovery import KEYS, SHARDS, check_has_all_keys, lose_controllers_while, shard_state, standing_of
 
 pytestmark = pytest.mark.virtual
 
 
 def serving(num, brought_by=None):
-    return Holding(State.SERVING, num, brought_by or num, None, 0)
+    return ListedShard(State.SERVING, num, brought_by or num, None, 0)
 
 
 def frozen(num, to):
-    return Holding(State.FROZEN, num, 1, to, 0)
+    return ListedShard(State.FROZEN, num, 1, to, 0)
 
 
 def staging(num):
-    return Holding(State.STAGING, num, num, None, 0)
+    return ListedShard(State.STAGING, num, num, None, 0)
 
 
 def deleted(num, to=None):
-    return Holding(State.DELETED, num, 1, to, 0)
+    return ListedShard(State.DELETED, num, 1, to, 0)
 
 
 def decided(records, lost=()):
     addresses = {gid: (f"at-{gid}",) for gid in range(1, 10)}
     return decide_owners(
-        1, {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in records.items()}, lost
+        1, {gid: ShardListing(0, {0: one} if one else {}, addresses) for gid, one in records.items()}, lost
     )
 
 
@@ -89,7 +89,7 @@ def test_of_two_groups_that_serve_a_shard_neither_is_chosen(records):
     [
         {1: frozen(5, 2), 2: None},
         {1: frozen(5, 2), 2: deleted(3, 1)},
-        {1: frozen(5, 2), 2: Holding(State.DELETED, 6, 5, 3, 0), 3: None},
+        {1: frozen(5, 2), 2: ListedShard(State.DELETED, 6, 5, 3, 0), 3: None},
     ],
 )
 def test_a_frozen_copy_is_not_served_if_a_later_one_may_have_been_on_lost_disks(records):
@@ -161,7 +161,7 @@ def test_a_rebuild_in_the_middle_of_a_move_loses_no_key(gid, state, owner):
         assert shard_state(old, 3 - owner, 0) is State.DELETED
         assert await control.leave([2]) == num + 1
         assert [past.config.num for past in await control.history()] == [num, num + 1]
-        assert [(one.kind, one.num) for one in (await api.repairs(control))[0]] == [("rebuild", num)]
+        assert [(one.kind, one.num) for one in (await api.fetch_repairs(control))[0]] == [("rebuild", num)]
         await check_has_all_keys(new)
         with pytest.raises(Refused, match="a rebuild is for empty ones"):
             await api.rebuild(control, group_addresses(old), [])
@@ -174,7 +174,7 @@ def test_a_silent_group_stops_the_rebuild_and_a_lost_one_keeps_its_shards():
     async def body(old):
         old.store.crash()
         old.group(2).crash()
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         control = new.controller_client()
         with pytest.raises(Refused, match=r"no answer from group 2 .* --lost 2"):
             await api.rebuild(control, group_addresses(old), [])
@@ -197,7 +197,7 @@ def test_a_silent_group_stops_the_rebuild_and_a_lost_one_keeps_its_shards():
 @pytest.mark.slow
 def test_old_controllers_with_higher_numbers_move_nothing():
     async def body(old):
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         num = await api.rebuild(new.controller_client(), group_addresses(old), [])
         router = new.client()._router
         await router.refresh()
@@ -217,7 +217,7 @@ def test_old_controllers_with_higher_numbers_move_nothing():
 def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
     async def body(old):
         await old.controller_client().grant("app", Token(bytes(32)), Role.READ)
-        new, taken = with_new_controllers(old), []
+        new, taken = copy_with_new_controllers(old), []
         control = new.controller_client()
         with pytest.raises(Unavailable, match="`shardkv status` says what comes next"):
             await new.client(deadline_s=1).get(b"k0")
@@ -261,7 +261,7 @@ def test_a_peer_whose_group_has_seen_a_rebuild_drops_the_old_tokens(tmp_path):
 def test_a_group_that_joins_empty_controllers_while_it_is_down_gets_no_empty_shards():
     async def body(old):
         old.group(1).crash()
-        control = with_new_controllers(old).controller_client()
+        control = copy_with_new_controllers(old).controller_client()
         with pytest.raises(Maybe):
             await control.init({1: old._servers(1)}, deadline_s=3)
         old.group(1).start()

@@ -12,7 +12,7 @@ from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.standing import Retired, StoredEpochAndShardUse, refuse_if_retired
-from shardkv.raftlog.storage import read_hard
+from shardkv.raftlog.storage import read_hard_state
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import Header, open_backup
 from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, version_floor_for_restore
@@ -20,11 +20,11 @@ from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.backup import format_totals
 from shardkv.tools.recovery.copies import ClusterBeingRecovered, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_controllers, group_addresses
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import DeleteShard, Freeze, InstallChunk, encode_command
-from shardkv.wire.replies import Hint
+from shardkv.wire.replies import WrongGroupHint
 from tests.support.recovery import (
     IN,
     KEYS,
@@ -53,7 +53,7 @@ def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():
         group.crash()
         source = source_from_disk(cluster, stack, 2, follower)
         with MemoryEngine(cluster._world._disks[group.names[follower], "log"]).read() as log:
-            assert read_hard(log).commit < source.last.index
+            assert read_hard_state(log).commit < source.last.index
         await trio.sleep(4)
         assert (await recover(cluster, [2], [source])).shards == (1, 1, 1, 1)
         assert await kv.get(IN[1]) == (b"last", version)
@@ -91,7 +91,7 @@ def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
         await check_has_all_keys(cluster)
         assert (await kv.get(IN[1])).version < lost < await kv.put(IN[1], b"new")
         cluster.group(2).start()
-        assert not kv._router.record_hint(1, Hint(1, 2, cluster.group(2)._addresses))
+        assert not kv._router.record_hint(1, WrongGroupHint(1, 2, cluster.group(2)._addresses))
         cluster.group(1).crash()
         with pytest.raises(Unavailable):
             await kv.get(IN[1], deadline_s=10)
@@ -101,7 +101,7 @@ def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
             refuse_if_retired(2, tmp_path)
         with pytest.raises(Refused, match="group 2 was given up"):
             await control.join({2: cluster._servers(2)})
-        (repair,), retired = await api.repairs(control)
+        (repair,), retired = await api.fetch_repairs(control)
         assert (repair.kind, repair.num, retired) == ("recovery", config.num, {2})
         assert "shards 1, 3 from server-2-0" in repair.text
 
@@ -119,7 +119,7 @@ def test_without_a_copy_shards_begin_empty_only_if_the_operator_says_so():
             await recover(cluster, [2], [])
         with pytest.raises(Refused, match="group 9 is no member"):
             await recover(cluster, [9], [], empty=True)
-        assert await api.repairs(control) == ([], set())
+        assert await api.fetch_repairs(control) == ([], set())
         await recover(cluster, [2], [], empty=True)
         assert await cluster.client().get(IN[1], default=None) is None
         cluster.start_group(3)
@@ -206,7 +206,7 @@ def test_all_groups_and_the_controllers_are_lost():
         sources = [source_from_disk(old, stack, gid) for gid in (1, 2)]
         for group in old._raft_groups():
             group.crash()
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         await api.rebuild(new.controller_client(), group_addresses(old), [1, 2])
         new.start_group(3)
         assert (await recover(new, [1, 2], sources, new=[3])).num > 122 + 1
@@ -313,7 +313,7 @@ def test_groups_that_a_rebuild_has_left_out_are_recovered_together():
     async def body(old, stack):
         for group in old._raft_groups():
             group.crash()
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         control = new.controller_client()
         await api.rebuild(control, group_addresses(old), [1, 2])
         new.start_group(3)
@@ -321,7 +321,7 @@ def test_groups_that_a_rebuild_has_left_out_are_recovered_together():
             with pytest.raises(Refused, match="shardkv recover 1 2"):
                 await recover(new, [gid], [source_from_disk(old, stack, gid)], new=[3], empty=True)
             with pytest.raises(Refused, match="shardkv recover 1 2"):
-                await api.retire(control, [gid], [])
+                await api.retire_groups(control, [gid], [])
         old.group(2).start()
         await api.rebuild(control, group_addresses(old), [1])
         await recover(new, [1], [source_from_disk(old, stack, 1)])
@@ -361,7 +361,7 @@ def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
         for lost in (2, 3):
             cluster.store.crash()
             cluster.group(lost).crash()
-            cluster = with_new_controllers(cluster, f"after-{lost}")
+            cluster = copy_with_new_controllers(cluster, f"after-{lost}")
             await api.rebuild(cluster.controller_client(), {1: group_addresses(cluster)[1]}, [lost])
             cluster.start_group(lost + 1)
             await recover(cluster, [lost], sources, new=[lost + 1])
@@ -395,7 +395,7 @@ def test_a_group_that_a_rebuild_has_left_out_cannot_leave_before_its_recovery():
     async def body(old, stack):
         old.store.crash()
         old.group(2).crash()
-        new = with_new_controllers(old)
+        new = copy_with_new_controllers(old)
         control = new.controller_client()
         new.start_group(3).crash()
         await api.rebuild(control, group_addresses(old), [2, 3])
@@ -416,7 +416,7 @@ def test_a_copy_that_was_given_up_loses_to_its_source_if_both_are_recovered():
         await old.client(deadline_s=30).put(IN[0], b"after the cancel")
         old.store.crash()
         old.group(1).crash()
-        new = with_new_controllers(old, "later")
+        new = copy_with_new_controllers(old, "later")
         await api.rebuild(new.controller_client(), group_addresses(old), [1, 2])
         new.start_group(3)
         await recover(new, [1, 2], [source_from_disk(old, stack, gid) for gid in (1, 2)], new=[3])
@@ -431,7 +431,7 @@ def test_a_recovery_goes_on_with_the_change_that_a_killed_one_has_asked_for_afte
         sources, control = [source_from_disk(cluster, stack, 2)], cluster.controller_client()
         killed, second = Recovery(control, [2], sources), Recovery(control, [2], sources, deadline_s=5)
         plan = await second.plan()
-        await api.retire(control, [2], [])
+        await api.retire_groups(control, [2], [])
         await killed._post_change(plan, {})
         assert set((await second.carry_out(plan, {})).groups) == {1}
         await check_has_all_keys(cluster)
@@ -454,7 +454,7 @@ def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(c
 
         async def retire():
             await checked.wait()
-            await api.retire(control, [2], [])
+            await api.retire_groups(control, [2], [])
             retired.set()
 
         cluster.start_group(3)
@@ -482,7 +482,7 @@ def test_a_change_that_is_posted_just_after_its_group_was_retired_is_cancelled(c
 def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(run, monkeypatch):
     """In a rerun, the request of the interrupted command waits behind the leave."""
     checked, planned = trio.Event(), trio.Event()
-    post, ask, repairs = Controller._post, api.recover, api.repairs
+    post, ask, repairs = Controller._post, api.recover_groups, api.fetch_repairs
 
     async def late_post(*args):
         checked.set()
@@ -506,7 +506,7 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(r
 
         cluster.group(2).crash()
         monkeypatch.setattr(Controller, "_post", late_post)
-        monkeypatch.setattr(api, "recover", ask_for_recovery)
+        monkeypatch.setattr(api, "recover_groups", ask_for_recovery)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leave)
             await checked.wait()
@@ -518,7 +518,7 @@ def test_a_recovery_does_not_take_a_late_leave_of_its_group_for_its_own_change(r
                     await trio.sleep(0.3)
                     interrupted.cancel_scope.cancel()
             if run == "rerun with slow reads":
-                monkeypatch.setattr(api, "repairs", slow_repairs)
+                monkeypatch.setattr(api, "fetch_repairs", slow_repairs)
             config = await recover(cluster, [2], sources)
         assert (config.num, set(config.groups)) == (3, {1})
         await check_has_all_keys(cluster)
@@ -532,12 +532,12 @@ def test_a_recovery_whose_number_has_jumped_can_be_cancelled(copied):
     async def body(old, stack):
         old.store.crash()
         old.group(2).crash()
-        cluster = with_new_controllers(old)
+        cluster = copy_with_new_controllers(old)
         control, source = cluster.controller_client(), source_from_disk(old, stack, 2)
         await api.rebuild(control, group_addresses(old), [2])
         killed = Recovery(control, [2], [source])
         plan = await killed.plan()
-        await api.retire(control, [2], [])
+        await api.retire_groups(control, [2], [])
         config = await killed._post_change(plan, {})
         killed._num = config.num
         assert config.num > (await control.query()).num + 1

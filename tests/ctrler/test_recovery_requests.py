@@ -16,11 +16,11 @@ from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.errors import Refused
 from shardkv.raftlog import features
 from shardkv.raftlog.types import HIGHEST_LEVEL
-from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation, pending_operator_steps
 from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 from shardkv.tools.recovery.copies import ShardCopy
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_controllers, group_addresses
 from tests.support.recovery import IN, KEYS, recover, run_with_filled_cluster, source_from_disk
 
 pytestmark = pytest.mark.virtual
@@ -74,7 +74,7 @@ def test_another_request_is_told_of_the_first_and_the_same_one_goes_on(stage, st
         old, new = await two_copies(cluster, stack)
         early, plan = await planned(cluster, old)
         await stop_at(stage, cluster, new)
-        found = api.recoveries_in(await cluster.controller_client().status())
+        found = api.recoveries_in_status(await cluster.controller_client().status())
         assert [(one.asked.lost, one.done) for one in found] == [((2,), stage == "done")] * stored
         for other in (lambda: early.carry_out(plan, {}), lambda: recover(cluster, [2], [], empty=True)):
             with pytest.raises(Refused, match=f"came first.*{new.name}"):
@@ -96,7 +96,7 @@ def test_the_controllers_refuse_a_request_that_has_passed_all_its_own_checks():
         with pytest.raises(Refused, match="came first"):
             await late._retire_lost_groups(plan, lambda: stop_at("retired", cluster, new))
         with pytest.raises(Refused, match="came first"):  # as the command of 0.7.0 asks
-            await api.recover(cluster.controller_client(), RecoveryOrder([2], {}, 0, {}, ""), b"other")
+            await api.recover_groups(cluster.controller_client(), RecoveryOrder([2], {}, 0, {}, ""), b"other")
 
     run_with_filled_cluster(body)
 
@@ -183,7 +183,7 @@ def test_a_request_does_not_count_if_a_command_without_a_record_was_faster(stage
         late, plan = await planned(cluster, new)
         with pytest.raises(Refused, match="came first"):
             await late.carry_out(plan, {}, overtake)
-        assert not api.recoveries_in(await cluster.controller_client().status())
+        assert not api.recoveries_in_status(await cluster.controller_client().status())
         await recover(cluster, [2], [old])
         assert await values(cluster) == OLD
 
@@ -254,7 +254,7 @@ def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
             group.crash()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(come_back)
-            control = with_new_controllers(old).controller_client()
+            control = copy_with_new_controllers(old).controller_client()
             with pytest.raises(Refused, match="group 2 answers"):
                 await api.rebuild(control, group_addresses(old), [2])
         await api.rebuild(control, group_addresses(old), [])
@@ -266,8 +266,8 @@ def test_a_group_that_comes_back_while_a_rebuild_waits_is_not_left_out():
 def test_status_advises_the_same_request_or_a_cancel_if_more_groups_are_lost():
     begun = UnfinishedRecoveryRequest.of(RecoveryRequest(b"\xab", (2,), (3,), ((b"digest", "a backup"),), True))
     known = {"num": 1, "members": frozenset((1, 2, 3)), "retired": frozenset({2}), "recoveries": [begun]}
-    (step,) = pending_operator_steps(Situation(**known))
+    (step,) = pending_operator_steps(ClusterSituation(**known))
     assert "recovery of group 2 from a backup and --empty to group 3" in step.text
     assert step.commands == ["shardkv recover 2 --from SAME_COPY --empty --to 3"]
-    (step,) = pending_operator_steps(Situation(**known, down=frozenset({3})))
+    (step,) = pending_operator_steps(ClusterSituation(**known, down=frozenset({3})))
     assert step.commands == ["shardkv ctrl cancel ab", "shardkv recover 2 3 --from SURVIVOR_OR_BACKUP"]

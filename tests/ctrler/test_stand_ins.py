@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from shardkv.ctrler.recovery import retire
+from shardkv.ctrler.recovery import retire_groups
 from shardkv.raftlog import features
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.protocol import DeleteShard, Freeze
@@ -42,7 +42,7 @@ async def test_the_real_group_serves_its_frozen_shard_again_when_it_is_back(rig,
 async def test_a_recovery_ends_the_task_of_a_group_that_never_comes_back(rig):
     controller, _ = await cancelled_beside_a_stand_in(rig)
     assert not await controller.cleaner.clean()
-    await retire(controller, [1], frozenset(), None, HIGHEST_LEVEL)
+    await retire_groups(controller, [1], frozenset(), None, HIGHEST_LEVEL)
     assert await controller.cleaner.clean()
 
 

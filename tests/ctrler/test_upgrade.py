@@ -13,7 +13,7 @@ from shardkv.tools.testkit.sim_cluster.group import SimPeer
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
-from shardkv.wire.replies import reply_array
+from shardkv.wire.replies import decode_reply_array
 
 pytestmark = pytest.mark.virtual
 
@@ -105,7 +105,9 @@ def test_a_follower_names_the_leader_and_a_leader_that_is_deposed_meanwhile_says
         others = [peer for peer in group.names if peer != leader]
 
         async def ask(peer, level):
-            return reply_array(await rpc.call(group.names[peer], Method.PEER_UPGRADE, [level], gid=1, timeout_s=10))
+            return decode_reply_array(
+                await rpc.call(group.names[peer], Method.PEER_UPGRADE, [level], gid=1, timeout_s=10)
+            )
 
         assert await ask(others[0], 2) == [Code.NOT_LEADER, leader, group.names[leader]]
         assert (await ask(others[0], HIGHEST_LEVEL + 1))[0] == Code.REFUSED

@@ -75,7 +75,7 @@ async def usual_calls(wire):
     await client.withdraw("web")
     await client.report(1, peers(1)[1])
     await wire.call(ControllerMethod.MEMBERS, [1, peers(1)[1], [0], 1])
-    await api.overview(client)
+    await api.fetch_overview(client)
 
 
 async def refused_calls(wire):
@@ -105,16 +105,16 @@ async def repairs(rig, wire):
     client, rig[1].down = wire.client, True
     await api.rebuild(client, peers(2), [1])
     lost_shards = (await client.query()).shards_of(1)
-    await api.retire(client, [1], [(0, 3)])
-    await api.retire(client, [1], [], RecoveryRequest(b"recover", (1,), (5,), ((b"digest", "a backup"),), True))
-    recovery = await rig.begin(api.recover, client, RecoveryOrder([1], peers(5), 4, {}, "text"), b"recover")
+    await api.retire_groups(client, [1], [(0, 3)])
+    await api.retire_groups(client, [1], [], RecoveryRequest(b"recover", (1,), (5,), ((b"digest", "a backup"),), True))
+    recovery = await rig.begin(api.recover_groups, client, RecoveryOrder([1], peers(5), 4, {}, "text"), b"recover")
     num = (await client.status())["next"]
     for shard in lost_shards:
         await api.forward_command_to_group(
             client, 5, encode_command(Install(shard, num, EMPTY_SUMMARY, PINNED_LEVEL)), None, 1.0
         )
     assert await recovery.end() == num
-    await api.repairs(client)
+    await api.fetch_repairs(client)
 
 
 @on_fakes

@@ -53,7 +53,7 @@ class Disk:
     def batch(self, first):
         """Return the position before the stored entries from `first` on, and those entries."""
         with self._open()["log"].read() as txn:
-            return storage.read_batch(txn, first, 1 << 10, 1 << 20)
+            return storage.read_entry_batch(txn, first, 1 << 10, 1 << 20)
 
 
 _disk_with = cache(Disk)

@@ -148,7 +148,7 @@ class Node:
             state, state.role, peer, -1
         ):
             return False
-        return isinstance(member_rules.remove(state, state.role, peer, 0, NOW), LogId)
+        return isinstance(member_rules.propose_removal(state, state.role, peer, 0, NOW), LogId)
 
     def raise_level(self):
         members = self._state.membership
@@ -243,7 +243,7 @@ class Node:
     def _settle(self, before):
         core, state, sent = self.core, self._state, []
         for _ in range(100):
-            invariants.check(core)
+            invariants.check_core(core)
             before = invariants.check_transition(before, core)
             assert not state.forked, state.forked
             if effects := core.take_effects():

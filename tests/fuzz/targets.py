@@ -27,17 +27,17 @@ from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, enc
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
 from shardkv.raftlog.net import frames
 from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.tls import _expires_s, token_id_from_sni
+from shardkv.raftlog.net.tls import _expiry_unix_s, token_id_from_sni
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
 from shardkv.raftlog.storage import HARD_STATE_COPY_KEY, LOG_TABLES, index_key, state_tables
 from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId
 from shardkv.redis.actions import RedisError, build_replies, join_steps, split_results
-from shardkv.redis.commands import key_commands
+from shardkv.redis.commands import build_key_command_table
 from shardkv.redis.patterns import compile_glob
 from shardkv.redis.protocol import MAX_REDIS_COMMAND_BYTES, CommandReader, encode
 from shardkv.redis.scripts import KNOWN_SCRIPTS_BY_SHA1
-from shardkv.store.data_file import check_pages, verify_pages
+from shardkv.store.data_file import check_meta_and_length, find_page_damage
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -82,7 +82,7 @@ from shardkv.wire.protocol import (
     encode_command,
 )
 from shardkv.wire.replies import decode_reply, outcome_of, version_number_of
-from shardkv.wire.shard_copy import decode_entries, encode_entries, summary_without_source
+from shardkv.wire.shard_copy import decode_entries, encode_entries, new_empty_shard_summary
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
 AT = AppliedAt(LogId(1, 1), 1000, HIGHEST_LEVEL)
@@ -128,7 +128,7 @@ RECORDS: dict[tuple[str, str, bytes], Any] = {
     ("state", "meta", b"time"): 5,
 }
 """What a peer reads when it starts: each record by its database, table and key, with a valid payload."""
-REDIS_COMMANDS = key_commands(lambda: AT.time_ms) | KNOWN_SCRIPTS_BY_SHA1
+REDIS_COMMANDS = build_key_command_table(lambda: AT.time_ms) | KNOWN_SCRIPTS_BY_SHA1
 
 
 class Target(NamedTuple):
@@ -178,7 +178,7 @@ def serving_machine(shards: int) -> tuple[GroupMachine, MemoryEngine]:
     """A state machine that serves all shards, and has one key."""
     machine = GroupMachine(shards)
     engine = MemoryEngine(MemoryDisk(machine.tables))
-    installs = [Install(shard, 1, summary_without_source(1)) for shard in range(shards)]
+    installs = [Install(shard, 1, new_empty_shard_summary(1)) for shard in range(shards)]
     with engine.write() as txn:
         for command in (*installs, Put(b"key", b"value")):
             machine.apply(txn, encode_command(command), AT, None)
@@ -334,8 +334,8 @@ def _data_file(data: bytes) -> None:
     """What checks a file of LMDB before LMDB opens it."""
     with TemporaryDirectory() as folder:
         Path(folder, DATA_FILE).write_bytes(data)
-        check_pages(Path(folder))
-        verify_pages(Path(folder))
+        check_meta_and_length(Path(folder))
+        find_page_damage(Path(folder))
 
 
 def _data_file_example(free_root: int) -> bytes:
@@ -433,8 +433,8 @@ def _machine_examples() -> list[bytes]:
         [TRANSACTION, TRANSACTION, Put(b"k", b"v", 0), Delete(b"k")],
         [TRANSACTION, freeze, Keep(0, 2), Expire()],
         [TRANSACTION, freeze],
-        [freeze, DeleteShard(0, 2), Install(0, 3, summary_without_source(3)), TRANSACTION, Revoke(0, 3)],
-        [freeze, InstallChunk(0, 3, b"", rows), Install(0, 3, summary_without_source(3))],
+        [freeze, DeleteShard(0, 2), Install(0, 3, new_empty_shard_summary(3)), TRANSACTION, Revoke(0, 3)],
+        [freeze, InstallChunk(0, 3, b"", rows), Install(0, 3, new_empty_shard_summary(3))],
     ]
     reads = [bytes([method]) + dumps(args) for method, args in READS.items()]
     return [NEXT.join([*(b"\0" + encode_command(command) for command in story), *reads]) for story in stories]
@@ -465,7 +465,7 @@ TARGETS = {
     "records": Target(_records, (StoreError,), [NEXT.join(map(dumps, RECORDS.values()))]),
     "data_files": Target(_data_file, (StoreError,), [_data_file_example(2), _data_file_example(4)]),
     "certificates": Target(
-        _expires_s,
+        _expiry_unix_s,
         (ValueError,),
         [_certificate_example(b"", b"491231235959Z"), _certificate_example(b"\xa0\3\2\1\2", b"20500101000000Z")],
     ),

@@ -11,7 +11,7 @@ import trio
 import shardkv
 from shardkv.tools.cli.main import LINUX_ONLY_COMMANDS
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.testkit.harness.watchdog import kill_peers, peers_in
+from shardkv.tools.testkit.harness.watchdog import find_peer_processes, kill_peers
 from tests.macos.named import semaphores
 from tests.support.pages import Shell
 from tests.support.processes import has_ended
@@ -71,7 +71,7 @@ def test_a_cluster_is_used_killed_inspected_and_stopped(shell, monkeypatch):
     assert "colour" in shell.run(f"shardkv inspect log {address}")
     with shardkv.connect_sync(shell.folder / "shardkv-data") as kv, kv.lock("lock", ttl=30):
         kv.put("key", b"1", ttl=600)
-    peer = peers_in(shell.folder / "shardkv-data")[-1]
+    peer = find_peer_processes(shell.folder / "shardkv-data")[-1]
     (process := psutil.Process(peer.pid())).kill()
     trio.run(until, lambda: has_ended(process))
     (peer.folder / peer.name / "log/lock.mdb").unlink()
@@ -83,7 +83,7 @@ def test_a_cluster_is_used_killed_inspected_and_stopped(shell, monkeypatch):
 def test_down_cleans_up_after_peers_whose_folders_were_moved_or_deleted(shell):
     before = semaphores()
     shell.run("shardkv up --detach --ctrl-peers 1 --groups 1 --replicas 1 --shards 1")
-    processes = [psutil.Process(peer.pid()) for peer in peers_in(shell.folder / "shardkv-data")]
+    processes = [psutil.Process(peer.pid()) for peer in find_peer_processes(shell.folder / "shardkv-data")]
     for process in processes:
         process.kill()
     trio.run(until, lambda: all(map(has_ended, processes)))
@@ -106,7 +106,7 @@ def test_a_killed_pytest_leaves_no_peer_and_no_semaphore(tmp_path):
     (tmp_path / "test_it.py").write_text(KILLED_TEST)
     command = [sys.executable, "-m", "pytest", "-qs", "-k", "real", "--basetemp", "temporary"]
     with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as test:
-        peers = peers_in(tmp_path / next(line[7:-1] for line in test.stdout if line.startswith("folder ")))
+        peers = find_peer_processes(tmp_path / next(line[7:-1] for line in test.stdout if line.startswith("folder ")))
         try:
             made = semaphores() - before
             test.kill()

@@ -14,9 +14,9 @@ import lmdb
 import pytest
 
 import shardkv
-from shardkv.store.data_file import online_copy, open_to_read, verify_pages
+from shardkv.store.data_file import find_page_damage, online_copy, open_to_read
 from shardkv.store.directory import has_writer, locked_directory, sync_file, try_hold_directory_exclusively
-from shardkv.store.semaphores import remove_unused, remove_unused_below
+from shardkv.store.semaphores import remove_unused_semaphores, remove_unused_semaphores_below
 from tests.macos.named import semaphores, value_of
 
 STATE = Path("notes/state")
@@ -53,7 +53,7 @@ def start(tmp_path, monkeypatch):
     append(b"a")
     with ExitStack() as stack:
         yield start
-    remove_unused_below(tmp_path)
+    remove_unused_semaphores_below(tmp_path)
 
 
 def kill(process):
@@ -122,24 +122,24 @@ def test_a_copy_neither_frees_nor_removes_the_semaphores_of_its_original(start, 
     shutil.copytree("notes", "copy")
     with monkeypatch.context() as patch:
         patch.setattr(fcntl, "lockf", lambda *_: pytest.fail("whoever waits for this lock trusts the copied names"))
-        remove_unused_below(Path("copy"))
+        remove_unused_semaphores_below(Path("copy"))
     assert append(b"b", "copy") == b"ab"
     assert values() == [1, 0]
 
 
 def test_semaphores_are_removed_only_when_no_process_has_the_database_open(start):
     reader = start(READER)
-    remove_unused(STATE)
+    remove_unused_semaphores(STATE)
     ours = set(names())
     assert len(ours & semaphores()) == 2
     with open_to_read(STATE, growing=False):
         kill(reader)
-        remove_unused(STATE)
+        remove_unused_semaphores(STATE)
         assert ours <= semaphores()
         reader = start(READER)
     kill(reader)
     assert ours <= semaphores()
-    remove_unused(STATE)
+    remove_unused_semaphores(STATE)
     assert not ours & semaphores()
 
 
@@ -176,7 +176,7 @@ def test_a_lock_file_that_was_overwritten_loses_its_own_semaphores_and_not_those
     before = semaphores()
     kill(start(WRITER))
     shutil.copy("other/state/lock.mdb", STATE)
-    remove_unused(STATE)
+    remove_unused_semaphores(STATE)
     assert semaphores() == before
     assert not before & set(names())
 
@@ -186,7 +186,7 @@ def test_a_kill_in_a_shrink_leaves_no_semaphore_and_no_link(start):
     stop_at_the_swap = "from pathlib import Path\nPath.replace = lambda *_: input('\\n')"
     kill(start(stop_at_the_swap + WRITER.replace("write()", "shrink()")))
     assert len(semaphores() - before) == 2 and not (STATE / "lock.mdb").exists()
-    remove_unused(STATE)
+    remove_unused_semaphores(STATE)
     assert semaphores() == before
     assert not list(Path("/dev/.tmp/shardkv-lock-files").iterdir())
 
@@ -196,7 +196,7 @@ def test_the_removal_finds_names_that_were_made_just_before_it_took_the_lock(sta
     kill(start(READER))
     with monkeypatch.context() as patch:
         patch.setattr(fcntl, "lockf", lambda *arguments: (kill(start(READER)), real(*arguments)))
-        remove_unused(STATE)
+        remove_unused_semaphores(STATE)
     assert semaphores() == before
 
 
@@ -246,7 +246,7 @@ def test_an_online_copy_needs_no_write_lock(start):
     start(WRITER)
     (copy := Path("copy/state")).mkdir(parents=True)
     online_copy(STATE, copy)
-    assert not verify_pages(copy)
+    assert not find_page_damage(copy)
     assert append(b"b", "copy") == b"ab"
 
 

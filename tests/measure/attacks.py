@@ -48,8 +48,8 @@ from shardkv.raftlog.net.frames import (
     HandshakeStatus,
     Hello,
     encode_batch,
+    encode_frame,
     encode_request,
-    frame,
 )
 from shardkv.raftlog.net.tcp_link import CONNECT_TIMEOUT_S, HandshakeRefused, dial
 from shardkv.raftlog.net.tls import sni_name_for_token
@@ -57,7 +57,7 @@ from shardkv.redis.protocol import encode
 from shardkv.tools.cluster import Layout
 from shardkv.tools.cluster.files.settings import generate_certificate_files, new_token, read_settings, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_status
 from shardkv.wire.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
 
 SECONDS = 4.0
@@ -157,7 +157,7 @@ class Attacker:
 
     async def empty_arrays(self) -> None:
         """A program: frames of 8 MiB full of empty arrays."""
-        bomb = frame(b"\x9a" + (MAX_FRAME_BYTES - 64).to_bytes(4, "big") + b"\x80" * (MAX_FRAME_BYTES - 64))
+        bomb = encode_frame(b"\x9a" + (MAX_FRAME_BYTES - 64).to_bytes(4, "big") + b"\x80" * (MAX_FRAME_BYTES - 64))
 
         async def send(stream: trio.abc.Stream) -> None:
             await stream.send_all(bomb)
@@ -188,7 +188,7 @@ class Attacker:
     async def nested_arrays(self) -> None:
         """A program: requests with 60,000 empty arrays as arguments, on forty connections."""
         arrays = b"\x99" + (60_000).to_bytes(2, "big") + b"\x80" * 60_000
-        await self.flood(frame(b"\x81\x83\x01" + dumps(int(Method.GET)) + arrays), CONNECTIONS)
+        await self.flood(encode_frame(b"\x81\x83\x01" + dumps(int(Method.GET)) + arrays), CONNECTIONS)
 
     async def scans(self) -> None:
         """A program: thousands of scans at once."""
@@ -398,7 +398,7 @@ async def in_new_cluster(folder: Path, name: str, seconds: float) -> tuple[float
                 settings.write(f"[limits]\n{os.environ.get('LIMITS', '')}\n")
         await cluster.up(layout)
         tokens = Tokens(new_token(), new_token())
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
             for user, token in tokens._asdict().items():
                 await controller_client(rpc, manifest.controllers).grant(user, token, Role.WRITE)
             await trio.sleep(TOKEN_POLL_INTERVAL_S + 0.5)

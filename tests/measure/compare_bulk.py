@@ -30,7 +30,7 @@ from shardkv.config import NSHARDS, ShardConfig, shard_of
 from shardkv.places import pid_file
 from shardkv.tools.bench.etcd import ETCD_MEMBER_COUNT, TXN_PUTS_MAX, running_etcd_members, start_member
 from shardkv.tools.bench.generator import BenchError
-from shardkv.tools.bench.report import Usage, usage
+from shardkv.tools.bench.report import Usage, read_process_usage
 from shardkv.tools.cluster.processes import free_ports
 from tests.measure.compare import SHARDKV, Steps, cluster, run
 
@@ -76,7 +76,7 @@ class Meter:
         """By process id. This only reads files, so that it takes little from the step."""
         pattern = pid_file(self.folder, "*")
         pids = [int(word) for file in pattern.parent.glob(pattern.name) for word in file.read_text().split()[:1]]
-        return {pid: used for pid in pids if (used := usage(pid))}
+        return {pid: used for pid in pids if (used := read_process_usage(pid))}
 
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
@@ -85,7 +85,7 @@ class Meter:
         before, peaks, over = self._peers(), dict[str, float](), threading.Event()
 
         def look() -> dict[int, Usage]:
-            peers, command = self._peers(), usage(pid) if (pid := self._command) else None
+            peers, command = self._peers(), read_process_usage(pid) if (pid := self._command) else None
             for whose, used in (("command_mb", command), *(("peer_mb", used) for used in peers.values())):
                 if used:
                     peaks[whose] = max(peaks.get(whose, 0), used.memory_bytes / 1e6)

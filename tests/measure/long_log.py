@@ -18,7 +18,7 @@ from shardkv.raftlog.storage import (
     init_empty_state,
     init_log_of_new_voter,
     state_tables,
-    write_hard,
+    write_hard_state,
 )
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Member, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -47,7 +47,7 @@ def make_long_log(directory: Path, count: int) -> None:
             with engine.write() as txn:
                 append_entries(txn, batch)
         with engine.write() as txn:
-            write_hard(txn, HardState(TERM, 0, count + 1))
+            write_hard_state(txn, HardState(TERM, 0, count + 1))
     finally:
         engine.close()
 

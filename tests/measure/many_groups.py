@@ -27,8 +27,8 @@ from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.remote import survey
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
-from shardkv.tools.cluster.remote.unfinished import Situation
-from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation
+from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_controllers, group_addresses
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
@@ -106,7 +106,7 @@ async def changes(world: SimWorld, groups: int, shards: int) -> dict[str, Cost]:
     with meter.step("a backup"):
         await ClusterBackup(kv._router, lambda: 1).write(BytesIO(), Header(b"simulated", shards, num, 1))
     cluster.store.crash()
-    new = with_new_controllers(cluster)
+    new = copy_with_new_controllers(cluster)
     await new.store.wait_leader()
     with meter.step("a rebuild of the controllers"):
         await rebuild(new.controller_client(), group_addresses(cluster), [])
@@ -124,7 +124,9 @@ async def status(world: SimWorld, groups: int, shards: int) -> dict[str, Cost]:
     with meter.step(f"{IDLE_S:g} idle seconds of real peers"):
         await trio.sleep(IDLE_S)
     with meter.step("`status` asks all peers"):
-        health = await survey._poll_until_settled(RunningCluster(rpc, KnownPeers(cluster.controllers)), Situation())
+        health = await survey._poll_until_settled(
+            RunningCluster(rpc, KnownPeers(cluster.controllers)), ClusterSituation()
+        )
     with meter.step("`status` reads each shard"):
         health = await survey._probe_shard_reads(rpc, cluster.controllers, health)
     assert len(health.groups) == groups + 1

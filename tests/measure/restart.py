@@ -19,12 +19,12 @@ from typing import Any
 
 import trio
 
-from shardkv.peer.members import members_at
+from shardkv.peer.members import ask_peers_for_members
 from shardkv.tools.bench.etcd import EtcdSystem, running_etcd_members
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.cluster.files.manifest import Manifest
 from shardkv.tools.cluster.files.settings import need_manifest
-from shardkv.tools.cluster.remote.peer_calls import controller_client, leader_among, network
+from shardkv.tools.cluster.remote.peer_calls import controller_client, leader_among, open_rpc_client
 from tests.measure.figures import markdown
 from tests.measure.questions import command, running
 
@@ -54,7 +54,7 @@ class Controllers:
         self.manifest, self.processes = manifest, processes
 
     def network(self) -> Any:
-        return network(self.manifest.cluster, self.manifest.token)
+        return open_rpc_client(self.manifest.cluster, self.manifest.token)
 
     async def leader(self) -> int:
         async with self.network() as rpc:
@@ -68,7 +68,7 @@ class Controllers:
         address = self.manifest.controllers[peer]
         socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2]))).close()  # cheaper than a failing call
         async with self.network() as rpc:  # a new one has no backoff from earlier failures
-            return max((told.commit for told in (await members_at(rpc, 0, [address])).values()), default=0)
+            return max((told.commit for told in (await ask_peers_for_members(rpc, 0, [address])).values()), default=0)
 
 
 class Etcd:

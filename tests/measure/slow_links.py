@@ -32,7 +32,7 @@ from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import members
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client
 from shardkv.tools.proxy import PERFECT, Conditions, Proxy, behind_proxy
 
 SLOW = Conditions(bytes_per_s=250_000)
@@ -80,7 +80,7 @@ class Trial:
 
     async def move(self) -> None:
         manifest = self.cluster.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
             controllers = controller_client(rpc, manifest.controllers)
             await controllers.join({2: manifest.groups[2].addresses}, deadline_s=None)
             await controllers.leave([1], deadline_s=None)

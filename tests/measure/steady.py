@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 import trio
 
 from shardkv.tools.bench.recovery import measure_group_restart
-from shardkv.tools.bench.scale import OVERWRITTEN_KEY_COUNT, peer_sizes
+from shardkv.tools.bench.scale import OVERWRITTEN_KEY_COUNT, max_peer_sizes_mb
 from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import BASE_WORKLOAD, Workload
 from shardkv.tools.cluster import Layout
@@ -41,7 +41,7 @@ async def steady(folder: Path, minutes: int, puts_per_s: float, minute_s: float,
         for minute in range(1, minutes + 1):
             sample = await system.measure(load, 0.1, minute_s, minute)
             puts += sample.operations
-            row = [minute, puts, *(await peer_sizes(system)).values()]
+            row = [minute, puts, *(await max_peer_sizes_mb(system)).values()]
             tell("  ".join(f"{value:9.1f}" if isinstance(value, float) else f"{value:9}" for value in row))
         tell(f"restart after: {(await measure_group_restart(system, 2))['first_get_s']:.2f} s")
 

@@ -197,7 +197,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.peer.server",
-                "        if call.method == _WRITE and self.machine.moves_shards(operation.command):\n",
+                "        if call.method == _WRITE_METHOD and self.machine.moves_shards(operation.command):\n",
                 "        if False:\n",
             ),
         ),
@@ -581,7 +581,9 @@ CONTROLLERS = (
     ),
 )
 
-NOT_CONTAINED = Edit("shardkv.raftlog.net.base", 'report("a task of a client has failed", error)', "raise")
+NOT_CONTAINED = Edit(
+    "shardkv.raftlog.net.base", 'log_background_error("a task of a client has failed", error)', "raise"
+)
 
 CLIENTS = (
     Mutant(

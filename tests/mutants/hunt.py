@@ -88,7 +88,7 @@ def main(name: str, invariants: bool, sample: int, seeds: Sequence[int]) -> Hunt
     """In the process that has the bug."""
     if name:
         plant(MUTANTS[name])
-    from shardkv.tools.simulate.run import PASSED, run_seed
+    from shardkv.tools.simulate.run import VERDICT_PASSED, run_seed
 
     found = Hunt(name)
     for seed in seeds:
@@ -96,7 +96,7 @@ def main(name: str, invariants: bool, sample: int, seeds: Sequence[int]) -> Hunt
             break
         outcome = run_seed(seed, invariants=invariants)
         found = replace(found, seeds=found.seeds + 1, cpu_s=round(found.cpu_s + outcome.cpu_s, 1))
-        if outcome.verdict == PASSED:
+        if outcome.verdict == VERDICT_PASSED:
             continue
         if not found.found:
             text = outcome.text.splitlines()[0][:200]

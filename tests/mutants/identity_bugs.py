@@ -8,7 +8,7 @@ IDENTITIES = (
     Mutant(
         "any-group-bears-a-number",
         "the controllers believe any address for a number: an empty twin takes the clients of a living group",
-        (Edit("shardkv.ctrler.directory", "if not await any_has_identity(peers, identity):", "if not peers:"),),
+        (Edit("shardkv.ctrler.directory", "if not await any_peer_has_identity(peers, identity):", "if not peers:"),),
     ),
     Mutant(
         "renewed-controllers-are-new",

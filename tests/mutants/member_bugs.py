@@ -35,7 +35,7 @@ MEMBERS = (
     Mutant(
         "number-of-a-removed-peer-is-free",
         "the log forgets the next number when the newest member is removed",
-        (Edit("shardkv.raftlog.codec", "_int(value[3]) if numbered else 0", "0"),),
+        (Edit("shardkv.raftlog.codec", "_checked_int(value[3]) if numbered else 0", "0"),),
     ),
     Mutant(
         "removed-peer-is-heard",

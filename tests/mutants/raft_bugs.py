@@ -385,7 +385,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.storage",
-                "    write_base(txn, base, membership)\n    stop = index_key(",
+                "    write_log_base(txn, base, membership)\n    stop = index_key(",
                 "    stop = index_key(",
             ),
         ),
@@ -512,7 +512,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.storage",
-                "    write_hard(txn, save.hard)\n    if save.first is not None:",
+                "    write_hard_state(txn, save.hard)\n    if save.first is not None:",
                 "    if save.first is not None:",
             ),
         ),

@@ -70,11 +70,11 @@ from shardkv.raftlog.net.frames import (
     decode_replies,
     decode_requests,
 )
-from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard, read_start_count
+from shardkv.raftlog.storage import read_applied, read_entries, read_hard_state, read_log_base, read_start_count
 from shardkv.raftlog.types import HardState, LogId
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.remote.peer_calls import network, peer_status, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_status, peer_statuses
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.tools.inspect.disk.verify import verify_peer
@@ -82,8 +82,8 @@ from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark, Socket
 from shardkv.tools.testkit.powercut.recording import BadTrace, strace_command
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, Method, Put, decode_command, encode_command
-from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, reply_array
-from shardkv.wire.shard_copy import summary_without_source
+from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, decode_reply_array
+from shardkv.wire.shard_copy import new_empty_shard_summary
 from tests.powercut.peer_load import CLUSTER, GID, SHARDS, Plan, die_with_parent, spec_of, value_of
 
 
@@ -183,7 +183,7 @@ class PeerWitness:
         if out:
             for call, reply in decode_replies(body):
                 put = connection.writes.pop(call, None)
-                if put is not None and reply_array(reply)[:1] == [Code.OK]:
+                if put is not None and decode_reply_array(reply)[:1] == [Code.OK]:
                     self._acknowledged[put.key.decode()] = number_of(put.value)
                     self._count("writes answered")
             return
@@ -405,7 +405,7 @@ class Drive:
         """All of it."""
         await self.led()
         client = GroupCaller(self.rpc, GID, self.addresses, rng=Random(1))
-        await client.command(encode_command(Install(0, 1, summary_without_source(1))), deadline_s=20)
+        await client.command(encode_command(Install(0, 1, new_empty_shard_summary(1))), deadline_s=20)
         await self.lead_by(RECORDED)
         await self.puts(14)
         await self.cut_off()
@@ -480,7 +480,7 @@ async def drive(
     `BadTrace`, `FileNotFoundError` without strace."""
     ports = free_ports(3)
     async with _peers(folder, root, marks, trace, ports, planted) as peers:
-        async with network(CLUSTER, None) as rpc:
+        async with open_rpc_client(CLUSTER, None) as rpc:
             with trio.move_on_after(LIMIT_S) as scope:
                 it = Drive(peers, [f"127.0.0.1:{port}" for port in ports], rpc, Random(seed))
                 await it.play()
@@ -548,10 +548,10 @@ async def _start(spec: PeerSettings) -> list[str]:
 def _missing(directory: Path, owed: dict[str, Any], numbers: dict[str, int]) -> list[str]:
     with open_peer(directory) as peer, peer.view(SHARDS) as view:
         assert view.log is not None
-        base, _ = read_base(view.log)
+        base, _ = read_log_base(view.log)
         entries = list(read_entries(view.log))
         applied = read_applied(view.meta)[0]
-        wrong = _hard(read_hard(view.log), owed)
+        wrong = _hard(read_hard_state(view.log), owed)
         if read_start_count(view.log) <= owed["boot"]:
             wrong.append(f"start {owed['boot']} was reported, this is called start {read_start_count(view.log)}")
         wrong += _promise(base, [entry.id for entry in entries], owed["promised"])

@@ -127,13 +127,13 @@ async def _live(make: Callable[[], RaftReplica]) -> RaftReplica:
     """From a start to SIGTERM."""
     import trio
 
-    from shardkv.peer.host import host
+    from shardkv.peer.host import host_replica
 
     stop = trio.Event()
     with trio.open_signal_receiver(signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_stop_when_told, signals, stop)
-            await host(replica := make(), stop)
+            await host_replica(replica := make(), stop)
             nursery.cancel_scope.cancel()
     return replica
 

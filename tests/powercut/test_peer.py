@@ -29,7 +29,7 @@ from shardkv.raftlog.net.frames import (
     encode_request,
 )
 from shardkv.raftlog.net.keepalive import KEEPALIVE_ALIVE, KEEPALIVE_TRANSFERRING
-from shardkv.raftlog.storage import LOG_TABLES, index_key, read_hard, write_hard
+from shardkv.raftlog.storage import LOG_TABLES, index_key, read_hard_state, write_hard_state
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.testkit.powercut.disk import END
@@ -165,8 +165,8 @@ def new_peer(tmp_path: Path) -> Path:
 def test_what_is_owed_and_missing_is_told(new_peer: Path, owed: dict[str, Any], words: str) -> None:
     engine = LmdbEngine.open(new_peer / SETUP["name"] / "log", LOG_TABLES, None)
     with engine.write() as txn:
-        assert read_hard(txn).term == 1
-        write_hard(txn, HardState(1, 1, 1))
+        assert read_hard_state(txn).term == 1
+        write_hard_state(txn, HardState(1, 1, 1))
     engine.close()
     assert check(new_peer, nothing_owed() | owed, SETUP) == ([words] if words else [])
 

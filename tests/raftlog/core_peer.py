@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.invariants import CoreCapture, capture_core, check, check_effects, check_transition
+from shardkv.raftlog.invariants import CoreCapture, capture_core, check_core, check_effects, check_transition
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply
 from shardkv.raftlog.state import Effects, EntriesWanted, Save
 from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId, Membership, PeerId
@@ -116,7 +116,7 @@ class Peer:
         self.paused = False
         self.log, self.states = Writer(self.world, self), Writer(self.world, self)
         self.seen: CoreCapture = capture_core(self.core)
-        check(self.core)
+        check_core(self.core)
         self.timer_due = float("inf")
         self.set_timer()
 
@@ -163,7 +163,7 @@ class Peer:
 
     def look(self) -> None:
         self.world.steps += 1
-        check(self.up)
+        check_core(self.up)
         self.seen = check_transition(self.seen, self.up)
         self.world.witness.observe(self.up)
 

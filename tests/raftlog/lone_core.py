@@ -6,7 +6,7 @@ from random import Random
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.incarnations import Sender, reason_to_ignore_sender
-from shardkv.raftlog.invariants import check, check_effects
+from shardkv.raftlog.invariants import check_core, check_effects
 from shardkv.raftlog.messages import AppendReply, Envelope, HeartbeatReply, VoteReply
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.storage import EMPTY_MEMBERSHIP, bootstrap_entry
@@ -73,7 +73,7 @@ class LoneCore:
             elif self.applies and self.state.applied < self.state.delivered:
                 self.core.applied(self.state.delivered)
             else:
-                check(self.core)
+                check_core(self.core)
                 return [envelope.message for envelope in self.got("send")]
 
     def got(self, field):

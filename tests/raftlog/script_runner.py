@@ -33,7 +33,7 @@ from random import Random
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.invariants import GroupHistoryChecker, check
+from shardkv.raftlog.invariants import GroupHistoryChecker, check_core
 from shardkv.raftlog.messages import Envelope, Message
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.storage import EMPTY_MEMBERSHIP, bootstrap_entry
@@ -267,7 +267,7 @@ class Script:
                     self.say(f"{me} applies to {effects.committed[-1].index}")
                 for read in effects.reads:
                     self.say(f"{me} answers {read.token}: {'read' if read.ready else 'not leader'}")
-                check(core)
+                check_core(core)
                 if self.watched:
                     self.witness.observe(core)
             if peer.save is None or not self.auto:

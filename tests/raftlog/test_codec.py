@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.raftlog.codec import (
-    MAX_INT,
+    INT_LIMIT,
     MAX_NESTING_DEPTH,
     CodecError,
     decode_message,
@@ -47,7 +47,7 @@ from shardkv.raftlog.messages import (
 from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, HardState, LogId, Member, Membership, VotingMode
 from tests.support.strategies import CHARACTERS
 
-NUMBERS = st.integers(0, MAX_INT - 1)
+NUMBERS = st.integers(0, INT_LIMIT - 1)
 DATA = st.binary(max_size=64)
 LOG_IDS = st.builds(LogId, NUMBERS, NUMBERS)
 ENTRIES = st.one_of(
@@ -300,7 +300,7 @@ def test_an_entry_above_the_limit_is_refused() -> None:
         unpack_entry([1, 1, 1, 1, 0, bytes(MAX_ENTRY_BYTES + 1)])
 
 
-@pytest.mark.parametrize("number", [-1, MAX_INT, True, 1.0, None, "1", b"1", []])
+@pytest.mark.parametrize("number", [-1, INT_LIMIT, True, 1.0, None, "1", b"1", []])
 def test_a_number_of_the_wrong_type_or_range_is_refused(number: Any) -> None:
     with pytest.raises(CodecError):
         unpack_log_id([number, 1])

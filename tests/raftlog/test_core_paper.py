@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.follower import well_formed
+from shardkv.raftlog.follower import is_well_formed_append
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -187,14 +187,14 @@ def test_5_3_a_leader_never_overwrites_its_own_log() -> None:
 
 def test_5_3_entries_with_gaps_or_falling_terms_are_no_append() -> None:
     good = AppendEntries(5, LogId(2, 3), (entry(2, 4), entry(4, 5)), 0)
-    assert well_formed(good)
+    assert is_well_formed_append(good)
     for wrong in (
         AppendEntries(5, LogId(2, 3), (entry(2, 5),), 0),
         AppendEntries(5, LogId(2, 3), (entry(1, 4),), 0),
         AppendEntries(5, LogId(2, 3), (entry(6, 4),), 0),
         AppendEntries(5, LogId(2, 3), (entry(4, 4), entry(3, 5)), 0),
     ):
-        assert not well_formed(wrong)
+        assert not is_well_formed_append(wrong)
 
 
 # --- 5.4 safety ------------------------------------------------------------------------------------------------------

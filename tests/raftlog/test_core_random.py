@@ -163,5 +163,5 @@ def test_a_won_election_without_votes_is_found(monkeypatch: pytest.MonkeyPatch) 
         assert isinstance(state.role, Candidate)
         return True
 
-    monkeypatch.setattr(election, "won", won)
+    monkeypatch.setattr(election, "has_won", won)
     assert found_within(20) is not None

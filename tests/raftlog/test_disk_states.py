@@ -20,15 +20,15 @@ from shardkv.raftlog.storage import (
     append_entries,
     bootstrap_entry,
     index_key,
-    read_batch,
     read_entries,
+    read_entry_batch,
     read_group_and_wall_time,
     read_journal,
     read_snapshot_install_intent,
     write_applied,
     write_compaction,
     write_group_and_wall_time,
-    write_hard,
+    write_hard_state,
     write_journal,
     write_log_reset_to_snapshot,
     write_snapshot_install_intent,
@@ -64,7 +64,7 @@ def flipped(table, key):
 
 
 def hard(**fields):
-    return written(write_hard, replace(HARD, **fields))
+    return written(write_hard_state, replace(HARD, **fields))
 
 
 def stored(index, one):
@@ -341,13 +341,13 @@ def test_the_journal_loses_a_line_as_soon_as_it_has_one_too_many_and_never_the_h
 def test_a_batch_ends_at_its_limits_and_at_a_hole(first, entries_max, bytes_max, missing, found):
     disk = after(gone("entries", index_key(missing or 99)))
     with MemoryEngine(disk.log).read() as txn:
-        prev, entries = read_batch(txn, first, entries_max, bytes_max)
+        prev, entries = read_entry_batch(txn, first, entries_max, bytes_max)
     assert (prev.index, [one.index for one in entries]) == found
 
 
 def test_no_reader_gets_an_entry_from_the_place_of_another():
     with MemoryEngine(after(stored(8, entry(9))).log).read() as txn, pytest.raises(CorruptLog, match="8 holds entry 9"):
-        read_batch(txn, 7, 9, 999)
+        read_entry_batch(txn, 7, 9, 999)
 
 
 def test_a_long_compaction_takes_several_transactions(monkeypatch):

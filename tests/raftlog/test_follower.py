@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raftlog import features
-from shardkv.raftlog.follower import well_formed
+from shardkv.raftlog.follower import is_well_formed_append
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -286,7 +286,7 @@ def test_a_peer_that_is_alone_leads_at_once_also_after_a_restart():
 )
 def test_a_malformed_append_has_no_effect_not_even_by_its_term(append):
     lone = LoneCore()
-    assert not well_formed(append) and not lone.hear(1, append) and lone.state.term == 1
+    assert not is_well_formed_append(append) and not lone.hear(1, append) and lone.state.term == 1
 
 
 @pytest.mark.parametrize(("prev", "count", "last"), [(1, 0, 4), (1, 1, 4), (1, 3, 4), (1, 4, 5), (3, 3, 6), (4, 1, 5)])

@@ -4,7 +4,7 @@ lost."""
 import pytest
 import trio
 
-from shardkv.raftlog.codec import MAX_INT
+from shardkv.raftlog.codec import INT_LIMIT
 from shardkv.raftlog.levels import GroupLevelControl, NotRaised
 from shardkv.raftlog.member_changes import NOT_LEADER_REFUSAL, add_member, remove_member
 from shardkv.raftlog.member_rules import CHANGE_IN_PROGRESS_REFUSAL
@@ -74,7 +74,7 @@ async def test_a_change_that_is_not_committed_may_be_tried_again(autojump_clock,
     assert (trio.current_time() - began >= 5) == (trouble == "no commit")
 
 
-@pytest.mark.parametrize("incarnation", [0, MAX_INT])
+@pytest.mark.parametrize("incarnation", [0, INT_LIMIT])
 async def test_an_incarnation_that_cannot_be_stored_is_refused_for_good(autojump_clock, incarnation):
     assert not (await admit_replacement(LoneNode().node, 2, incarnation, 1.0)).later
 

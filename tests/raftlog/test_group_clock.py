@@ -15,7 +15,7 @@ from shardkv.raftlog.group_clock import (
     TIME_FRESH_FOR_S,
     GroupClock,
     StoredTime,
-    StoreThreshold,
+    StoreTimeThreshold,
     VoterClockOffsets,
 )
 
@@ -185,7 +185,7 @@ def following(host: Host) -> GroupClock:
     ],
 )
 def test_the_time_is_stored_just_beyond_each_slack(
-    slack: StoreThreshold, seconds: float, set_ms: int, stores: bool
+    slack: StoreTimeThreshold, seconds: float, set_ms: int, stores: bool
 ) -> None:
     clock = following(host := Host(DAY_MS))
     host.go_on(seconds)

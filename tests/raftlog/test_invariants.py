@@ -9,7 +9,7 @@ from shardkv.raftlog.invariants import (
     GroupHistoryChecker,
     InvariantBroken,
     capture_core,
-    check,
+    check_core,
     check_effects,
     check_transition,
 )
@@ -89,7 +89,7 @@ def test_a_broken_core_is_found(part, changes, said):
     for name, value in changes.items():
         setattr(parts[part], name, value)
     with pytest.raises(InvariantBroken, match=said):
-        check(lone.core)
+        check_core(lone.core)
 
 
 def change(lone, **fields):
@@ -120,14 +120,14 @@ def test_a_change_of_members_against_the_rules_is_found(committed, uncommitted, 
     for fields in uncommitted:
         change(lone, **fields)
     with pytest.raises(InvariantBroken, match=said):
-        check(lone.core)
+        check_core(lone.core)
 
 
 def test_a_change_of_members_before_the_first_commit_of_a_term_is_found():
     lone = LoneCore().elected()
     change(lone, learners=members(3))
     with pytest.raises(InvariantBroken, match="has committed only 1"):
-        check(lone.core)
+        check_core(lone.core)
 
 
 BROKEN_STEPS = [

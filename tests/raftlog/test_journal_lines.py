@@ -4,12 +4,12 @@ import pytest
 
 from shardkv.raftlog.journal_lines import (
     COMPACTED_LINE_PREFIX,
-    LEADERLESS,
-    NO_MAJORITY_HEARD,
+    LEADERLESS_LINE,
+    NO_MAJORITY_HEARD_LINE,
     PAUSED_LINE_PREFIX,
-    PEER_UNREACHABLE,
+    PEER_UNREACHABLE_LINE,
     REPEATED_COMPACTION_PREFIX,
-    Cause,
+    ElectionCause,
 )
 from shardkv.raftlog.machine import encode_operations
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote, TransferNow, VoteReply
@@ -44,17 +44,20 @@ def following():
 
 def test_a_peer_that_has_known_no_leader_campaigns_because_of_its_start_also_the_second_time():
     lone = LoneCore()
-    assert [cause_of_next_election(lone) for _ in range(2)] == [(Cause.START, None)] * 2
+    assert [cause_of_next_election(lone) for _ in range(2)] == [(ElectionCause.START, None)] * 2
 
 
 def test_a_timeout_names_the_silent_leader_and_a_second_one_names_nobody():
     lone = following()
-    assert [cause_of_next_election(lone) for _ in range(2)] == [(Cause.TIMEOUT, 1), (Cause.TIMEOUT, None)]
+    assert [cause_of_next_election(lone) for _ in range(2)] == [
+        (ElectionCause.TIMEOUT, 1),
+        (ElectionCause.TIMEOUT, None),
+    ]
 
 
 @pytest.mark.parametrize(
     ("gone", "heard_again", "cause"),
-    [(1, False, Cause.DEAD_LEADER), (1, True, Cause.TIMEOUT), (2, False, Cause.TIMEOUT)],
+    [(1, False, ElectionCause.DEAD_LEADER), (1, True, ElectionCause.TIMEOUT), (2, False, ElectionCause.TIMEOUT)],
 )
 def test_a_leader_is_dead_if_it_could_not_be_dialled_and_was_not_heard_since(gone, heard_again, cause):
     lone = following()
@@ -67,7 +70,7 @@ def test_a_leader_is_dead_if_it_could_not_be_dialled_and_was_not_heard_since(gon
 def test_a_hand_over_names_its_sender_even_if_this_peer_has_not_heard_it_before():
     lone = LoneCore()
     lone.hear(1, TransferNow(1))
-    assert recorded_cause(lone) == (Cause.HAND_OVER, 1)
+    assert recorded_cause(lone) == (ElectionCause.HAND_OVER, 1)
 
 
 def test_a_leader_without_answers_says_so_and_its_next_election_is_not_due_to_its_start():
@@ -76,8 +79,8 @@ def test_a_leader_without_answers_says_so_and_its_next_election_is_not_due_to_it
         if lone.leads:
             lone.beats(1)
             notes += lone.notes
-    assert notes == [NO_MAJORITY_HEARD, "follow"]
-    assert cause_of_next_election(lone) == (Cause.TIMEOUT, 0)
+    assert notes == [NO_MAJORITY_HEARD_LINE, "follow"]
+    assert cause_of_next_election(lone) == (ElectionCause.TIMEOUT, 0)
 
 
 @pytest.mark.parametrize(("silent_s", "notes"), [(0.5, []), (0.625, [f"{PAUSED_LINE_PREFIX}500"])])
@@ -104,7 +107,7 @@ async def test_a_peer_that_is_cut_off_for_long_still_knows_how_that_began(autoju
     peer.puppets = set()
     await peer.wait(300)
     await peer.hear(1, Heartbeat(9, 0))
-    assert NO_MAJORITY_HEARD in peer.journal and peer.journal[-1] == "follow" and len(peer.journal) < 300
+    assert NO_MAJORITY_HEARD_LINE in peer.journal and peer.journal[-1] == "follow" and len(peer.journal) < 300
 
 
 async def deserted_leader():
@@ -124,7 +127,7 @@ async def test_a_peer_without_a_leader_writes_its_journal_once_and_again_when_it
         await peer.wait(2)  # it gives its leader up after half a second or more
         assert not peer.log.steps
         await peer.wait(10)
-        assert len(peer.log.steps) == 1 and peer.journal[-2:] == ["pre-candidate", LEADERLESS]
+        assert len(peer.log.steps) == 1 and peer.journal[-2:] == ["pre-candidate", LEADERLESS_LINE]
         for _ in range(3):
             await peer.hear(1, Heartbeat(1, 0))
         assert len(peer.log.steps) == 2 and peer.journal[-1] == "follow"
@@ -134,13 +137,13 @@ async def test_an_ordinary_election_and_an_idle_leader_write_no_journal_of_their
     peer = await deserted_leader()
     await peer.leading()
     await peer.wait(10)
-    assert set(peer.log.steps) == {"save"} and LEADERLESS not in peer.journal
+    assert set(peer.log.steps) == {"save"} and LEADERLESS_LINE not in peer.journal
 
 
 async def test_a_save_that_names_the_new_leader_spares_the_second_write(autojump_clock):
     peer = await deserted_leader()
     await peer.wait(3)
-    assert NO_MAJORITY_HEARD in peer.journal
+    assert NO_MAJORITY_HEARD_LINE in peer.journal
     await peer.leading()
     assert peer.log.steps == ["job", "save", "save"]
 
@@ -157,11 +160,11 @@ async def test_the_journal_of_a_peer_without_a_leader_waits_for_a_disk_in_troubl
     peer.log.missing = int(trouble == "no reserve")
     await peer.wait(4)
     await peer.log.go_on()
-    assert LEADERLESS not in peer.journal
+    assert LEADERLESS_LINE not in peer.journal
     peer.node.no_space = False
     peer.log.missing = 0
     await peer.wait(1)
-    assert (LEADERLESS in peer.journal) == (trouble != "stopping")
+    assert (LEADERLESS_LINE in peer.journal) == (trouble != "stopping")
 
 
 async def test_a_peer_whose_last_save_was_slow_does_not_write_its_journal_alone(autojump_clock):
@@ -214,7 +217,7 @@ async def test_a_peer_in_a_crash_loop_causes_no_write_and_few_lines(autojump_clo
         peer.on_unreachable(2)
     assert len(peer.log.steps) == steps
     await peer.write(b"a")
-    assert peer.journal.count(PEER_UNREACHABLE) == MAX_DISCONNECT_LINES_PER_TERM
+    assert peer.journal.count(PEER_UNREACHABLE_LINE) == MAX_DISCONNECT_LINES_PER_TERM
 
 
 async def test_of_many_compactions_in_a_row_the_first_and_the_last_keep_a_line(autojump_clock):

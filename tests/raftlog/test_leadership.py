@@ -328,7 +328,7 @@ LATE_NEWS = {
 @pytest.mark.parametrize("gone", ["the peer", "the lead"])
 def test_late_news_of_a_peer_change_nothing_once_it_or_the_lead_is_gone(gone, news):
     lone = behind(3)
-    member_rules.remove(lone.state, lone.state.role, 1, 0, lone.now)
+    member_rules.propose_removal(lone.state, lone.state.role, 1, 0, lone.now)
     lone.settle()
     if gone == "the lead":
         lone.wait(1.5)
@@ -623,7 +623,7 @@ def test_a_check_names_the_last_position_that_a_peer_has_acknowledged_whatever_c
 
 def test_a_transfer_to_a_peer_that_is_gone_only_runs_out():
     lone = LoneCore().leading()
-    member_rules.remove(lone.state, lone.state.role, 1, 0, lone.now)
+    member_rules.propose_removal(lone.state, lone.state.role, 1, 0, lone.now)
     lone.state.role.transfer_to, lone.state.role.transfer_until = 1, lone.now + 0.125
     lone.settle()
     lone.beats(1, 2)

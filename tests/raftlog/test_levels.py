@@ -22,7 +22,7 @@ from shardkv.raftlog.storage import (
     read_entries,
     state_tables,
     write_applied,
-    write_base,
+    write_log_base,
     write_snapshot_install_intent,
 )
 from shardkv.raftlog.types import HIGHEST_LEVEL, Entry, EntryKind, LogId, Member, Membership
@@ -63,7 +63,7 @@ def test_the_time_of_an_entry_still_unpacks_into_two():
     "write",
     [
         lambda txn, members: append_entries(txn, [bootstrap_entry(members)]),
-        lambda txn, members: write_base(txn, LogId(1, 1), members),
+        lambda txn, members: write_log_base(txn, LogId(1, 1), members),
         lambda txn, members: write_snapshot_install_intent(txn, LogId(1, 1), members),
         lambda txn, members: write_applied(txn, LogId(1, 1), members, b""),
     ],

@@ -5,7 +5,7 @@ import trio
 
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.raft_replica import health
+from shardkv.peer.raft_replica import health_text
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.member_changes import add_member
 from shardkv.raftlog.types import HIGHEST_LEVEL, Member
@@ -70,7 +70,7 @@ def test_a_dead_peer_does_not_count_as_one_with_room(peers, dead, refused):
             group.crash(peer)
         group.peers[short].node.no_space = True
         await trio.sleep(2)
-        assert ("short of space" in health(group.peers[leader].node)) == refused
+        assert ("short of space" in health_text(group.peers[leader].node)) == refused
         if refused:
             with pytest.raises(Unavailable, match="space"):
                 await kv.put("new", b"v")
@@ -95,7 +95,7 @@ def test_a_leader_whose_state_is_slow_hands_over_to_a_peer_that_can_write(slow_f
             await put_much(kv, 10)
         (now,) = group.leaders()
         assert now not in slow and group.peers[now].node.status().term <= term + len(slow)
-        assert "state/ is too slow" in health(group.peers[leader].node)
+        assert "state/ is too slow" in health_text(group.peers[leader].node)
         if slow_follower is None:
             await put_much(kv, 1)
 
@@ -111,7 +111,7 @@ def test_if_all_states_are_slow_the_lead_goes_round_once_and_the_leader_says_why
             peer.state.conditions = SLOW
         with pytest.raises(KvError):
             await put_much(kv, 5)
-        assert "state/ is too slow" in health(group.peers[await group.wait_leader()].node)
+        assert "state/ is too slow" in health_text(group.peers[await group.wait_leader()].node)
         with trio.move_on_after(45):
             while True:
                 await put_much(kv, 100)
@@ -170,7 +170,7 @@ def test_committed_entries_wait_for_space_in_the_state_and_are_not_skipped():
         await put_much(kv, 10)
         await trio.sleep(60)
         assert alive.node.status().applied < group.peers[leader].node.status().applied
-        assert "slow" not in health(alive.node)
+        assert "slow" not in health_text(alive.node)
         alive.state.room = None
         await trio.sleep(5)
         assert alive.node.status().snapshots == 0

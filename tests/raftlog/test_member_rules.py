@@ -33,7 +33,7 @@ def add(lone, new=NEW, asked=None, *, commit=True):
 
 
 def remove(lone, peer):
-    outcome = member_rules.remove(lone.state, lone.state.role, peer, 0, lone.now)
+    outcome = member_rules.propose_removal(lone.state, lone.state.role, peer, 0, lone.now)
     lone.settle()
     return outcome
 

@@ -34,7 +34,7 @@ class Changing(Script):
 
     def remove(self, peer):
         state = self.core(0).state
-        member_rules.remove(state, state.role, int(peer), 0, self.now)
+        member_rules.propose_removal(state, state.role, int(peer), 0, self.now)
         self.settle(0)
         self.crash(peer)
         self.beats(2)

@@ -39,7 +39,7 @@ from shardkv.raftlog.node import FOLLOWER_APPLY_DELAY_S, MIN_BACKLOG_TO_DEDUPLIC
 from shardkv.raftlog.node_time import ALARM_RETRY_MS
 from shardkv.raftlog.rsm import MAX_REQUESTS_PER_OPERATION, InFlightOperations
 from shardkv.raftlog.storage import index_key, read_group_and_wall_time
-from shardkv.raftlog.submissions import in_batches
+from shardkv.raftlog.submissions import split_into_entry_batches
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member, Shortage, VotingMode
 from tests.raftlog.lone_core import entry
 from tests.raftlog.lone_node import LoneNode, commands
@@ -65,7 +65,9 @@ def submit(peer, *some):
 )
 def test_an_entry_ends_at_its_weight_or_its_bytes_and_has_at_least_one_operation(sizes, batches):
     submitted = [(plain(bytes(size)), print) for size in sizes]
-    found = in_batches(submitted, NodeLimits(batch_operations=3, batch_bytes=100), lambda one: 1 + (len(one) == 2))
+    found = split_into_entry_batches(
+        submitted, NodeLimits(batch_operations=3, batch_bytes=100), lambda one: 1 + (len(one) == 2)
+    )
     assert [len(batch) for batch in found] == batches
 
 
@@ -362,7 +364,7 @@ async def test_a_peer_whose_reserve_is_used_up_does_not_take_the_lead_that_it_is
 
 async def test_a_removed_peer_is_not_heard(autojump_clock):
     peer = await LoneNode().leading()
-    peer.node.change_members(partial(member_rules.remove, peer.state, peer.state.role, 2))
+    peer.node.change_members(partial(member_rules.propose_removal, peer.state, peer.state.role, 2))
     await peer.wait()
     await peer.hear(2, Heartbeat(9, 0))
     assert peer.node.is_leader()

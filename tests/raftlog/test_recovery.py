@@ -19,10 +19,10 @@ from shardkv.raftlog.storage import (
     index_key,
     read_journal,
     write_applied,
-    write_base,
-    write_hard,
+    write_hard_state,
     write_journal,
     write_last_applied_time,
+    write_log_base,
     write_save,
     write_snapshot_install_intent,
 )
@@ -53,7 +53,7 @@ def test_a_page_of_an_older_commit_that_came_back_takes_no_vote_back() -> None:
     disk = Disk()
     old = MemoryDisk(LOG_TABLES)
     with MemoryEngine(old).write() as txn:
-        write_hard(txn, HardState(term=4, vote=1, commit=3, highest=LogId(3, 8), log_end=LogId(3, 8)))
+        write_hard_state(txn, HardState(term=4, vote=1, commit=3, highest=LogId(3, 8), log_end=LogId(3, 8)))
     disk.log.tables["meta"].records[b"hard"] = old.tables["meta"].records[b"hard"]
     initial = disk.recover()
     assert (initial.hard.term, initial.hard.vote, initial.hard.mode) == (5, 2, VotingMode.VOTER)
@@ -63,10 +63,10 @@ def test_a_page_of_an_older_commit_that_came_back_takes_no_vote_back() -> None:
 def test_a_page_of_an_older_commit_does_not_end_the_wait_of_a_peer_that_went_back() -> None:
     disk = Disk()
     with disk.writing() as txn:
-        write_hard(txn, replace(HARD, recover_to=LogId(3, 5)))  # it has recovered from damage once
+        write_hard_state(txn, replace(HARD, recover_to=LogId(3, 5)))  # it has recovered from damage once
     old = disk.log.tables["meta"].records[b"hard"]
     with disk.writing() as txn:
-        write_hard(txn, replace(HARD, mode=VotingMode.RECOVERING))
+        write_hard_state(txn, replace(HARD, mode=VotingMode.RECOVERING))
     disk.log.tables["meta"].records[b"hard"] = old
     hard = disk.recover().hard
     assert (hard.mode, hard.recover_to) == (VotingMode.RECOVERING, ZERO_LOG_ID)
@@ -114,7 +114,7 @@ def test_a_damaged_entry_above_applied_makes_the_peer_recover_up_to_its_highest(
 def test_the_highest_position_is_owed_though_a_later_leader_had_cut_it_off() -> None:
     disk = Disk()
     with disk.writing() as txn:
-        write_hard(txn, replace(HARD, highest=LogId(4, 15)))
+        write_hard_state(txn, replace(HARD, highest=LogId(4, 15)))
     disk.log.corrupt("entries", index_key(9))
     assert disk.recover().hard.recover_to == LogId(4, 15)
 
@@ -309,7 +309,7 @@ def test_a_state_without_its_marks_is_lost(key: bytes) -> None:
 def test_a_state_older_than_the_log_begins_is_lost() -> None:
     disk = Disk(applied=3, base=2)
     with disk.writing() as txn:
-        write_base(txn, LogId(3, 5), MEMBERS)
+        write_log_base(txn, LogId(3, 5), MEMBERS)
         txn.delete_range("entries", b"", index_key(6))
     with pytest.raises(StateLost, match="the log begins after"):
         disk.recover()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
 from shardkv.raftlog.rsm import MAX_REQUESTS_PER_OPERATION, MAX_WAITING_RETRY_BYTES, InFlightOperations
 from shardkv.raftlog.state import RaftConfig
@@ -23,7 +23,7 @@ def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
         cluster = SimCluster(world, shards=2, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))
         await cluster._set_up(cluster._controller().controller)
         kv = cluster.client(own_controller=True)
-        found = await call_each(range(60), lambda number: kv.put(f"k{number}", b"v", deadline_s=60))
+        found = await call_each_concurrently(range(60), lambda number: kv.put(f"k{number}", b"v", deadline_s=60))
         assert list(found.values()) == [1] * 60
 
     simulate(body, disk=DiskConditions(commit_s=(0.15, 0.2)))

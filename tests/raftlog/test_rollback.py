@@ -11,7 +11,7 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.raft_replica import health
+from shardkv.peer.raft_replica import health_text
 from shardkv.peer.status import WRITES_LOST_HEALTH_PREFIX
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.invariants import InvariantBroken
@@ -66,7 +66,7 @@ class Scene:
         """The peer has noticed it, and is filled. The group works with it in the place of the other follower."""
         await self.until(lambda: ROLLBACK_JOURNAL_LINE in self.state.marks)
         await wait_until_recovered(self.group, self.peer)
-        assert health(self.group.peers[self.peer].node) == "ok"
+        assert health_text(self.group.peers[self.peer].node) == "ok"
         self.group.crash(self.other)
         await self.write(3)
 
@@ -98,7 +98,7 @@ def test_an_old_copy_is_filled_again_without_an_election(limits: NodeLimits | No
         await trio.sleep(3.0)  # the group is idle
         scene.put_back(**copy)
         await scene.until(lambda: scene.state.went_back)
-        assert health(scene.group.peers[scene.peer].node).startswith("went back in time")
+        assert health_text(scene.group.peers[scene.peer].node).startswith("went back in time")
         await scene.counts_again()
         assert scene.state.term == term and way in scene.state.marks
 
@@ -201,7 +201,7 @@ def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapsh
         await group.wait_leader()
         group.start(scene.leader)
         node = group.peers[scene.leader].node
-        await scene.until(lambda: health(node).startswith(WRITES_LOST_HEALTH_PREFIX))
+        await scene.until(lambda: health_text(node).startswith(WRITES_LOST_HEALTH_PREFIX))
         kept = node.core.state.log.last
         await trio.sleep(0.1)
         with MemoryEngine(disk(scene.world, scene.leader, "log").copy()).read() as txn:

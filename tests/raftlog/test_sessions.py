@@ -84,7 +84,7 @@ class Rig:
             rows = list(export_sessions(txn, scope))
             order = [key for key, _ in txn.scan(sessions.SESSION_ORDER_TABLE, scope, prefix_stop(scope))]
         assert found.sessions == len(rows) <= self.sessions_max
-        assert found.hash == sum(sessions._hash(c, p) for c, p in rows) % (1 << 128)
+        assert found.hash == sum(sessions._session_hash(c, p) for c, p in rows) % (1 << 128)
         assert sorted(key[-8:] for key in order) == [client for client, _ in rows]
         ticks = {client: decode_session(payload).last_tick for client, payload in rows}
         assert all(key[len(scope) : -8] <= u64(ticks[key[-8:]]) for key in order)

@@ -6,7 +6,7 @@ import trio
 from shardkv.raftlog import snapshot
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.messages import Envelope, Heartbeat, HeartbeatReply, SnapshotChunk, SnapshotReply, SnapshotSpace
-from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, encode_row_cursor, unpack_chunk
+from shardkv.raftlog.snapshot import EXTRA_SPACE_AFTER_DISK_FULL_S, encode_row_cursor, unpack_chunk
 from shardkv.raftlog.storage import UnknownLevel
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Membership, VotingMode
 from shardkv.store import failpoints
@@ -211,7 +211,7 @@ async def test_a_snapshot_that_outgrows_its_estimate_is_given_up_and_needs_more_
     await peer.chunk(0, [A], size_bytes=1000)
     assert peer.sent(SnapshotReply)[0].space is SnapshotSpace.IF_STATE_DROPPED
     peer.state.mode = VotingMode.FORMING  # so that it does not campaign meanwhile
-    await peer.wait(DISK_FULL_RETRY_S + 1)
+    await peer.wait(EXTRA_SPACE_AFTER_DISK_FULL_S + 1)
     await peer.chunk(0, [A], [A], size_bytes=1000)
     assert peer.rows == [A]
 

@@ -19,7 +19,13 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import NotLeader, Operation
 from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.snapshot import DISK_FULL_RETRY_S, SnapshotReader, _ReadAhead, encode_row_cursor, unpack_chunk
+from shardkv.raftlog.snapshot import (
+    EXTRA_SPACE_AFTER_DISK_FULL_S,
+    SnapshotReader,
+    _ReadAheadCache,
+    encode_row_cursor,
+    unpack_chunk,
+)
 from shardkv.raftlog.storage import init_empty_state, read_live_slot, state_tables
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
@@ -740,9 +746,9 @@ def test_a_peer_whose_disk_was_full_for_a_moment_tries_again() -> None:
         await filled.wait()
         await trio.sleep(1.0)
         small(world, behind, 1.2)
-        await trio.sleep(DISK_FULL_RETRY_S / 2)
+        await trio.sleep(EXTRA_SPACE_AFTER_DISK_FULL_S / 2)
         assert behind.behind() >= 40, "it does not try again and again"
-        await trio.sleep(DISK_FULL_RETRY_S / 2 + 5)
+        await trio.sleep(EXTRA_SPACE_AFTER_DISK_FULL_S / 2 + 5)
         assert behind.behind() == 0
 
     simulate(body, seed=3)
@@ -756,7 +762,7 @@ def test_reading_ahead_is_bounded_and_gives_the_chunk_that_the_receiver_asks_for
             read.append(len(after))
             return bytes([len(after)]) * 10, after + b"x" if len(after) < 7 else None
 
-    chunks = _ReadAhead(Reader())
+    chunks = _ReadAheadCache(Reader())
     for number, reads in (0, [0, 1, 2, 3]), (0, []), (2, [4, 5]), (1, [1, 2, 3, 4]), (6, [6, 7]), (7, []):
         read.clear()
         assert chunks.take(b"x" * number)[0] == bytes([number]) * 10

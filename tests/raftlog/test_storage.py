@@ -28,7 +28,7 @@ from shardkv.raftlog.storage import (
     state_tables,
     write_applied,
     write_compaction,
-    write_hard,
+    write_hard_state,
     write_journal,
     write_log_reset_to_snapshot,
     write_save,
@@ -55,7 +55,7 @@ class Peer:
         self.write_log(lambda txn: init_log_of_new_voter(txn, THREE))
         self.write_state(init_empty_state)
         self.write_log(lambda txn: append_entries(txn, [entry(2, index) for index in range(2, 10)]))
-        self.write_log(lambda txn: write_hard(txn, HardState(term=2, vote=0, commit=7)))
+        self.write_log(lambda txn: write_hard_state(txn, HardState(term=2, vote=0, commit=7)))
         self.write_state(lambda txn: write_applied(txn, LogId(2, 6), THREE, b"hash"))
 
     def write_log(self, job: Callable[[WriteTxn], object]) -> None:
@@ -180,7 +180,7 @@ WRONG: dict[str, tuple[Callable[[Peer], None], str]] = {
         r"applied .*, but the log has",
     ),
     "commit past the log": (
-        lambda p: p.write_log(lambda txn: write_hard(txn, HardState(term=2, commit=10))),
+        lambda p: p.write_log(lambda txn: write_hard_state(txn, HardState(term=2, commit=10))),
         "commit 10 is past the last entry",
     ),
     "a gap": (lambda p: p.write_log(lambda txn: txn.delete("entries", index_key(4))), "does not follow"),

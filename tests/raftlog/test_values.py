@@ -7,13 +7,13 @@ import pytest
 
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import (
-    MAX_INT,
+    INT_LIMIT,
     MAX_TEXT_BYTES,
     CodecError,
     decode_message,
     dumps,
     dumps_interrupt_safe,
-    find_end,
+    find_value_end,
     loads,
     pack_entry,
     pack_hard_state,
@@ -110,7 +110,11 @@ ENTRY, HARD = pack_entry(entry(1, 2)), pack_hard_state(HardState())
     ("decode", "right", "wrong"),
     [
         (unpack_membership, with_address("there"), [with_address(b"there"), with_address("\n")]),
-        (unpack_entry, with_field(ENTRY, 0, MAX_INT - 1), [with_field(ENTRY, 0, one) for one in (MAX_INT, -1, True)]),
+        (
+            unpack_entry,
+            with_field(ENTRY, 0, INT_LIMIT - 1),
+            [with_field(ENTRY, 0, one) for one in (INT_LIMIT, -1, True)],
+        ),
         (unpack_entry, with_field(ENTRY, 2, 0), [with_field(ENTRY, 2, one) for one in (3, True)]),
         (unpack_entry, with_field(ENTRY, 5, bytes(MAX_ENTRY_BYTES)), [with_field(ENTRY, 5, "text")]),
         (
@@ -158,7 +162,7 @@ def test_the_fast_encoder_and_the_reader_of_heads_agree_with_cbor_at_each_width(
 )
 def test_items_and_text_are_counted_exactly(value, items):
     data = dumps(value)
-    assert find_end(data + b"more", 0, items) == len(data) and loads(data, items) == value
+    assert find_value_end(data + b"more", 0, items) == len(data) and loads(data, items) == value
     with pytest.raises(CodecError, match="items"):
         loads(data, items - 1)
 
@@ -174,7 +178,7 @@ def test_items_and_text_are_counted_exactly(value, items):
 )
 def test_too_much_text_and_a_missing_end_are_found_without_decoding(data, said):
     with pytest.raises(CodecError, match=said):
-        find_end(data, 0, 99)
+        find_value_end(data, 0, 99)
 
 
 def test_an_error_shows_that_a_value_goes_on():

@@ -8,11 +8,11 @@ from shardkv.raftlog.storage import (
     append_entries,
     init_empty_state,
     init_log_of_new_voter,
-    read_hard,
+    read_hard_state,
     state_tables,
     write_applied,
     write_compaction,
-    write_hard,
+    write_hard_state,
     write_journal,
 )
 from shardkv.raftlog.storage import JournalRecord as Line
@@ -31,7 +31,7 @@ class Disk:
         with self.writing() as txn:
             init_log_of_new_voter(txn, members)
             append_entries(txn, [entry(i) for i in range(2, 11)])
-            write_hard(txn, HARD)
+            write_hard_state(txn, HARD)
             write_journal(txn, [Line(0, 3, "start", 4, None), Line(1, 3, "vote", 5, 2)])
         with MemoryEngine(self.state).write() as txn:
             init_empty_state(txn)
@@ -49,7 +49,7 @@ class Disk:
 
     def hard(self) -> HardState:
         with MemoryEngine(self.log).read() as txn:
-            return read_hard(txn)
+            return read_hard_state(txn)
 
 
 def entry(index: int) -> Entry:

@@ -86,7 +86,7 @@ def cut_log(txn, length):
     """As if the peer had never got the rest."""
     txn.delete_range("entries", storage.index_key(length + 1), None)
     *_, last = storage.read_entries(txn)
-    storage.write_hard(txn, replace(storage.read_hard(txn), commit=1, log_end=last.id, highest=last.id))
+    storage.write_hard_state(txn, replace(storage.read_hard_state(txn), commit=1, log_end=last.id, highest=last.id))
     return last.id
 
 
@@ -144,7 +144,7 @@ def test_the_original_is_kept_and_secrets_are_private(top):
     for file in (folder / "admin.token", folder / "cluster.secret", *folder.glob("server-*.toml")):
         assert file.stat().st_mode & 0o777 == 0o600
     with closing(LmdbEngine.open_readonly(folder / "server-1-0/log", storage.LOG_TABLES)) as log, log.read() as txn:
-        assert storage.read_base(txn)[0].index > 0, "a peer that loses its state would rebuild it without the keys"
+        assert storage.read_log_base(txn)[0].index > 0, "a peer that loses its state would rebuild it without the keys"
 
 
 @pytest.mark.medium
@@ -233,7 +233,9 @@ def test_a_state_that_ends_inside_a_long_value_is_passed_over(top):
 
 def recovering(directory):
     def change(txn):
-        storage.write_hard(txn, replace(storage.read_hard(txn), mode=VotingMode.RECOVERING, recover_to=LogId(99, 999)))
+        storage.write_hard_state(
+            txn, replace(storage.read_hard_state(txn), mode=VotingMode.RECOVERING, recover_to=LogId(99, 999))
+        )
 
     change_log(directory, change)
 
@@ -444,7 +446,7 @@ def test_a_peer_that_starts_during_the_migration_is_refused(cases, monkeypatch):
     with socket.socket() as peer:
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         peer.bind(parse_address(address))
-        monkeypatch.setattr("shardkv.tools.migration.verify", lambda *arguments: peer.listen())
+        monkeypatch.setattr("shardkv.tools.migration.verify_new_peers", lambda *arguments: peer.listen())
         assert f"server-2-0 is running at {address}" in refused(cases / "init")
 
 

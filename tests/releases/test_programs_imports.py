@@ -18,7 +18,7 @@ from shardkv.tools.chaos.faults import parse_fault_names
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT
 from shardkv.tools.legacy import chaos, imports, names, sim
-from shardkv.tools.legacy.machine import adapted
+from shardkv.tools.legacy.machine import adapt_if_old_machine
 from shardkv.tools.proxy import CUT, PERFECT, open_proxy
 from tests.support.release_programs import run_python, write_files
 from tests.surface.first_release import OFFERED
@@ -146,10 +146,10 @@ def test_an_old_machine_gets_the_position_and_stamps_its_reply() -> None:
         def stamp(self, reply, tick):
             return reply + b" tick %d" % tick
 
-    machine, at = adapted(Stamped()), AppliedAt(LogId(2, 9), 1000)
+    machine, at = adapt_if_old_machine(Stamped()), AppliedAt(LogId(2, 9), 1000)
     assert (machine.apply(None, b"", at, None), machine.apply(None, b"", at, 4)) == (b"2:9", b"2:9 tick 4")
     assert machine.weight(b"") == 1 and machine.stamp(b"", 1) == b" tick 1"
-    assert adapted(today := SimpleMachine()) is today
+    assert adapt_if_old_machine(today := SimpleMachine()) is today
 
 
 def test_once_returns_each_kind_of_outcome() -> None:
@@ -216,7 +216,7 @@ def test_a_layout_takes_retain_bases(tmp_path: Path) -> None:
 def test_a_process_cluster_has_the_members_of_a_local_cluster(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path)
     assert cluster.add_group.__self__.folder == cluster.folder
-    assert set(names.LOCAL_CLUSTER_MEMBERS) <= set(dir(LocalCluster(tmp_path)))
+    assert set(names.LOCAL_CLUSTER_ATTRIBUTES) <= set(dir(LocalCluster(tmp_path)))
     assert isinstance(cluster, LocalCluster)
     local = cluster.leader_of.__self__
     assert cluster.wait_leaders == local.wait_leaders

@@ -10,7 +10,7 @@ import trio
 
 import shardkv
 from shardkv.peer.replica import wall_ms
-from shardkv.raftlog.types import RESTORED_GROUP_BASE
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
 from shardkv.tools.backup.floor import version_floor_for_restore
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures import backups
@@ -134,7 +134,7 @@ def test_a_backup_becomes_the_same_cluster_through_raft_and_directly(top, monkey
         states = {"tokens": call("token", "list")}
         for gid in cluster.manifest.groups.keys() - {0}:
             base, states[gid] = lasting_state(cluster.folder / f"server-{gid}-0", now_ms + 3_600_000)
-            assert (base == RESTORED_GROUP_BASE) == is_direct
+            assert (base == RESTORED_GROUP_BASE_LOG_ID) == is_direct
         return cluster, states
 
     with ExitStack() as stack:
@@ -152,7 +152,7 @@ def test_a_backup_becomes_the_same_cluster_through_raft_and_directly(top, monkey
 def test_a_cluster_whose_states_a_restore_has_written_goes_on(top, monkeypatch):
     folder = unpack(f"restored-{top.name}", top / "restored")
     monkeypatch.setenv("SHARDKV_DIR", str(folder))
-    assert lasting_state(folder / "server-1-0", wall_ms())[0] == RESTORED_GROUP_BASE
+    assert lasting_state(folder / "server-1-0", wall_ms())[0] == RESTORED_GROUP_BASE_LOG_ID
     try:
         call("up", "--detach")
         call("peer", "kill", "server-1-0")

@@ -2,14 +2,14 @@
 
 import pytest
 
-from shardkv.client.session import failure_of
+from shardkv.client.session import exception_for_reply
 from shardkv.ctrler import refusals
-from shardkv.failures import REQUEST_FAILED_PREFIX
+from shardkv.failures import REQUEST_BUG_LOG_PREFIX
 from shardkv.machine.reasons import ImpossibleTxnReason, impossible_txn_reply, with_reason_text
 from shardkv.raftlog.codec import too_many_items_message
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.refusals import NO_MAJORITY_WITHOUT_PEER_TEXT
-from shardkv.raftlog.types import REPAIR_LINE_PREFIX, LogId
+from shardkv.raftlog.types import REPAIR_JOURNAL_PREFIX, LogId
 from shardkv.redis.actions import redis_error_from_client_error
 from shardkv.tools.common.recovery_text import (
     NO_COPY_SOURCE_NAME,
@@ -64,7 +64,7 @@ def test_the_reply_to_an_unknown_method():
 )
 def test_the_reasons_that_clients_and_the_redis_port_tell_apart(written, released, told):
     assert with_reason_text(written) == released
-    assert str(redis_error_from_client_error(failure_of(decode_reply(released, 0)))).endswith(told)
+    assert str(redis_error_from_client_error(exception_for_reply(decode_reply(released, 0)))).endswith(told)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_recovery_from_several_sources_does_not_tell_that_of_an_unnamed_shard(
     ("cause", "released"), [("", "change 4 was cancelled"), ("a: b", "change 4 was cancelled: a: b")]
 )
 def test_the_outcome_of_a_cancelled_change(cause, released):
-    assert refusals.cancelled_text(4, cause) == released and refusals.parse_cancel_cause(released) == cause
+    assert refusals.format_cancelled_refusal(4, cause) == released and refusals.parse_cancel_cause(released) == cause
     assert refusals.is_cancelled_refusal(released) and refusals.is_cancelled_after_post(released)
 
 
@@ -110,7 +110,7 @@ def test_other_refusals_of_the_controllers():
     early, silent = "it was cancelled before it began", "no answer from group 1 in 5 s: start it"
     assert (early, silent) == (
         refusals.CANCELLED_BEFORE_START_TEXT,
-        refusals.format_no_answer("group 1", 5.0, "start it"),
+        refusals.format_no_answer_refusal("group 1", 5.0, "start it"),
     )
     assert (
         refusals.is_cancelled_refusal(early)
@@ -131,7 +131,7 @@ def test_the_senders_of_operations(tmp_path):
 
 def test_the_words_that_writer_and_reader_take_from_one_name():
     assert NO_MAJORITY_WITHOUT_PEER_TEXT == "no majority without peer"
-    assert REPAIR_LINE_PREFIX == "repaired: "
+    assert REPAIR_JOURNAL_PREFIX == "repaired: "
     assert STORED_STATE_PHRASE == "the stored state"
-    assert REQUEST_FAILED_PREFIX == "a bug has failed a request"
+    assert REQUEST_BUG_LOG_PREFIX == "a bug has failed a request"
     assert StorageStalled.WORDS == "a save took longer than"

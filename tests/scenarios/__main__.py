@@ -34,7 +34,7 @@ def scenarios(wanted: str, seed: int, jobs: int | None, only_list: bool, as_json
     --json: a line per scenario: name variant passed seconds rpcs ops cpu_s error official ([seconds, rpcs, ops] or null).
     Exit code 1 if one failed.
     """
-    from shardkv.tools.common.workers import pool
+    from shardkv.tools.common.workers import create_process_pool
     from tests.scenarios.catalogue import entries, play
 
     titles = [entry.title for entry in entries() if wanted in entry.title]
@@ -44,7 +44,7 @@ def scenarios(wanted: str, seed: int, jobs: int | None, only_list: bool, as_json
         click.echo("\n".join(titles))
         return
     results = []
-    with pool(jobs) as workers:
+    with create_process_pool(jobs) as workers:
         for result in workers.map(partial(play, seed=seed), titles):
             results.append(result)
             if as_json:

@@ -9,7 +9,7 @@ from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE, apply_operation
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId
 from shardkv.store.engine import ReadTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.wire.codes import bad_request
+from shardkv.wire.codes import bad_request_reply
 from shardkv.wire.methods import METHODS
 from shardkv.wire.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Method, encode_command
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, unpack_summary
@@ -89,5 +89,5 @@ def checked_read(machine: VersionedMachine, txn: ReadTxn, method: int, args: Any
     try:
         args = METHODS[method].arguments(checked_array(args))
     except CodecError as problem:
-        return bad_request(problem)
+        return bad_request_reply(problem)
     return machine.read(txn, method, args, now_ms)

@@ -25,7 +25,7 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Certificate
-from shardkv.redis.server import RedisServer, clients_of
+from shardkv.redis.server import RedisServer, make_forwarding_clients
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import METHODS
 from shardkv.wire.protocol import Method
@@ -91,7 +91,7 @@ class Cluster:
                 self.redis_servers: list[RedisServer] = []
                 nodes = ((1, self._serve), None) if sys.platform == "linux" else ()  # only Linux has the Redis port
                 for seed, node in enumerate(nodes):  # the seed makes the numbers of their sessions
-                    clients = partial(clients_of, rpc, [f"{host}:{port}"], Random(seed))
+                    clients = partial(make_forwarding_clients, rpc, [f"{host}:{port}"], Random(seed))
                     redis = RedisServer(
                         clients,
                         lambda: self.box.time_ms + self.wall_ahead_ms,

@@ -12,7 +12,7 @@ from shardkv.raftlog.machine import Operation
 from shardkv.tools.inspect.disk.entry_text import EntryFormatter, did_txn_write
 from shardkv.wire import protocol as p
 from shardkv.wire.codes import Code
-from shardkv.wire.protocol import COMMANDS, STEPS, ProposerKind, Tag, decode_command, encode_command
+from shardkv.wire.protocol import COMMAND_SPECS, STEP_SPECS, ProposerKind, Tag, decode_command, encode_command
 from shardkv.wire.replies import decode_reply, ok_field_count, outcome_of
 from shardkv.wire.shard_copy import EMPTY_SUMMARY
 from tests.reference.pages import section
@@ -52,8 +52,8 @@ STEP_WORDS = {
     p.ExpireIfStep: (p.ExpireIfStep(b"k", 2000, only=p.IF_NO_EXPIRY), "let k expire in 2.0 s if it has no ttl"),
     p.ExpiryStep: (p.ExpiryStep(b"k"), "get the expiry of k"),
 }
-EACH_COMMAND = pytest.mark.parametrize("kind", COMMANDS.values(), ids=lambda kind: kind.cls.__name__)
-EACH_STEP = pytest.mark.parametrize("kind", STEPS.values(), ids=lambda kind: kind.cls.__name__)
+EACH_COMMAND = pytest.mark.parametrize("kind", COMMAND_SPECS.values(), ids=lambda kind: kind.cls.__name__)
+EACH_STEP = pytest.mark.parametrize("kind", STEP_SPECS.values(), ids=lambda kind: kind.cls.__name__)
 
 
 def serving() -> Box:
@@ -65,10 +65,10 @@ def serving() -> Box:
 
 
 def test_the_types_and_the_tags_are_those_of_the_table():
-    assert set(get_args(p.Command)) == set(COMMANDS) and set(get_args(p.Step)) == set(STEPS)
-    of_clients = {kind.cls for kind in COMMANDS.values() if kind.sender is ProposerKind.CLIENTS}
+    assert set(get_args(p.Command)) == set(COMMAND_SPECS) and set(get_args(p.Step)) == set(STEP_SPECS)
+    of_clients = {kind.cls for kind in COMMAND_SPECS.values() if kind.sender is ProposerKind.CLIENTS}
     assert set(get_args(p.KeyCommand)) == set(versioned.APPLY_BY_COMMAND_TYPE) == of_clients
-    assert {kind.code for kind in COMMANDS.values()} == set(Tag) - {Tag.IN_EPOCH, Tag.FOR_GROUP}
+    assert {kind.code for kind in COMMAND_SPECS.values()} == set(Tag) - {Tag.IN_EPOCH, Tag.FOR_GROUP}
 
 
 @EACH_COMMAND
@@ -87,7 +87,7 @@ def test_a_command_is_known_by_its_first_bytes(kind):
     for one in (command, command._replace(level=1)) if "level" in command._fields else (command,):
         data = encode_command(one)
         assert [
-            cls for cls in COMMANDS if data.startswith(p.encoded_prefixes(lambda row, cls=cls: row.cls is cls))
+            cls for cls in COMMAND_SPECS if data.startswith(p.encoded_prefixes(lambda row, cls=cls: row.cls is cls))
         ] == [kind.cls]
         assert p.moves_shards(data) == (kind.cls not in (p.Put, p.Delete, p.Transact))
         assert p.grows(data) == (kind.cls in (p.Put, p.Transact, p.InstallChunk, p.LiveChunk))
@@ -136,8 +136,8 @@ def test_the_page_has_each_row_with_its_code_fields_and_level():
             since = re.search(r"level (\d)", line[array.end() :])
             row = int(array[1]), array[2].count(","), int(since[1]) if since else 1
             found["commands" if line[2].isdigit() else "steps"].add(row)
-    assert found["commands"] == {(kind.code, len(kind.fields), kind.since) for kind in COMMANDS.values()} | {
+    assert found["commands"] == {(kind.code, len(kind.fields), kind.since) for kind in COMMAND_SPECS.values()} | {
         (29, 2, 4),
         (32, 2, 6),
     }
-    assert found["steps"] == {(kind.code, len(kind.fields), kind.since) for kind in STEPS.values()}
+    assert found["steps"] == {(kind.code, len(kind.fields), kind.since) for kind in STEP_SPECS.values()}

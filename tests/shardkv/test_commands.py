@@ -11,7 +11,7 @@ from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import MAX_ENTRY_BYTES
 from shardkv.wire import protocol
-from shardkv.wire.codes import Code, bad_request, error
+from shardkv.wire.codes import Code, bad_request_reply, error
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_SHARD_CHUNK_BYTES, MAX_VALUE_BYTES, TooLarge
 from shardkv.wire.protocol import (
     AddStep,
@@ -32,7 +32,7 @@ from shardkv.wire.protocol import (
     decode_command,
     encode_command,
 )
-from shardkv.wire.replies import Hint, Reply, decode_reply, ok_field_count, wrong_group_hint_of
+from shardkv.wire.replies import Reply, WrongGroupHint, decode_reply, ok_field_count, wrong_group_hint_of
 from shardkv.wire.shard_copy import EMPTY_SUMMARY, decode_entries, encode_entries
 
 GOLDEN: list[tuple[Command, str]] = [
@@ -120,7 +120,7 @@ def test_any_bytes_are_a_command_or_a_codec_error(data: bytes) -> None:
     try:
         found = decode_command(data)
     except CodecError as problem:
-        assert bad_request(problem)[0] in (Code.BAD_REQUEST, Code.TOO_LARGE)
+        assert bad_request_reply(problem)[0] in (Code.BAD_REQUEST, Code.TOO_LARGE)
     else:
         assert found == protocol._build_command(loads(data))
 
@@ -131,7 +131,7 @@ def test_one_limit_for_keys_and_values_on_both_ways() -> None:
     for key, value in [(b"k" * (MAX_KEY_BYTES + 1), b""), (b"", b"v" * (MAX_VALUE_BYTES + 1))]:
         with pytest.raises(TooLarge, match="at most"):
             decode_command(dumps([1, key, value, None]))
-    assert bad_request(TooLarge("a key"))[0] == Code.TOO_LARGE
+    assert bad_request_reply(TooLarge("a key"))[0] == Code.TOO_LARGE
 
 
 def test_the_largest_put_and_the_largest_chunk_fit_into_an_entry() -> None:
@@ -179,8 +179,8 @@ def test_every_error_has_its_number_of_fields() -> None:
 
 
 def test_hints_are_checked() -> None:
-    assert wrong_group_hint_of(Reply(Code.WRONG_GROUP, (4, 2, ["a:1"]))) == Hint(4, 2, ("a:1",))
-    assert wrong_group_hint_of(Reply(Code.WRONG_GROUP, (0, None, None))) == Hint(0, None, None)
+    assert wrong_group_hint_of(Reply(Code.WRONG_GROUP, (4, 2, ["a:1"]))) == WrongGroupHint(4, 2, ("a:1",))
+    assert wrong_group_hint_of(Reply(Code.WRONG_GROUP, (0, None, None))) == WrongGroupHint(0, None, None)
     for fields in [(-1, None, None), (1, "2", None), (1, 2, "ab")]:
         with pytest.raises(CodecError):
             wrong_group_hint_of(Reply(Code.WRONG_GROUP, fields))

@@ -40,15 +40,15 @@ def run(folder: Path, *command: str | Path, **more: str) -> subprocess.Completed
 
 def test_a_library_of_older_source_is_refused(tmp_path: Path) -> None:
     package = tmp_path / "shardkv"
-    for path in (Path(compiled.__file__), *compiled.sources()):
+    for path in (Path(compiled.__file__), *compiled.files_covered_by_digest()):
         (package / path.relative_to(compiled.PACKAGE_DIR)).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(path, package / path.relative_to(compiled.PACKAGE_DIR))
     assert all((package / module).exists() for module in compiled.COMPILED_MODULES)
     init = str(package / "compiled/__init__.py")
-    assert runpy.run_path(init)["libraries"]() == []
+    assert runpy.run_path(init)["loadable_library_names"]() == []
 
     (package / f"compiled/{compiled.library_name(compiled.source_digest())}__mypyc{EXTENSION_SUFFIXES[0]}").touch()
-    assert len(runpy.run_path(init)["libraries"]()) == 1
+    assert len(runpy.run_path(init)["loadable_library_names"]()) == 1
     with (package / "raftlog/types.py").open("a") as module_file:  # not compiled, but the others are made for its types
         module_file.write("# changed\n")
     with pytest.raises(ImportError, match="run `make fast` again, or `make pure`"):

@@ -21,7 +21,7 @@ from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.embedded.connection import Connection
 from shardkv.store.failpoints import arm
-from shardkv.tools.cli.data import with_client
+from shardkv.tools.cli.data import run_with_client
 from shardkv.tools.cli.main import cli
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
@@ -136,7 +136,7 @@ def test_ctrl_c_ends_a_command_of_the_shell_only_where_it_waits(tmp_path: Path) 
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
-            with_client(tmp_path, None, None, work)
+            run_with_client(tmp_path, None, None, work)
     finally:
         signal.signal(signal.SIGINT, before)
     assert steps == ["went on"]

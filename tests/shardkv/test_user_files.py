@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.raftlog.net.address import address_list
+from shardkv.raftlog.net.address import parse_address_list
 from shardkv.user_files import (
     MAX_TOML_NESTING,
     BadText,
+    expand_user_path,
     open_private,
     parse_toml,
     read_text,
     text_lines,
-    user_path,
     write_private,
 )
 
@@ -74,24 +74,24 @@ def test_the_quotes_of_a_word_processor_are_named():
 def test_a_tilde_is_the_home_unless_an_earlier_release_has_taken_it_literally(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(home := tmp_path / "home"))
-    assert user_path("~/notes") == user_path(Path("~/notes"), Path("base")) == home / "notes"
-    assert user_path("./~/notes") == Path("~/notes")
+    assert expand_user_path("~/notes") == expand_user_path(Path("~/notes"), Path("base")) == home / "notes"
+    assert expand_user_path("./~/notes") == Path("~/notes")
     (tmp_path / "~/notes").mkdir(parents=True)
-    assert user_path("~/notes") == tmp_path / "~/notes"
+    assert expand_user_path("~/notes") == tmp_path / "~/notes"
     (home / "notes").mkdir(parents=True)
     with pytest.raises(ValueError, match="both exist"):
-        user_path("~/notes")
+        expand_user_path("~/notes")
 
 
 @pytest.mark.parametrize("given", ["a:1,[::1]:2", " a:1 , [::1]:2,\r\n", ["a:1 ", "[::1]:2"], ("a:1,[::1]:2",)])
 def test_addresses_as_people_type_them(given):
-    assert address_list(given) == ("a:1", "[::1]:2")
+    assert parse_address_list(given) == ("a:1", "[::1]:2")
 
 
 @pytest.mark.parametrize("given", ["", [], "a:1,,b:2", "a:1 b:2", "a:1;b:2", [1], 7, b"a:1"])
 def test_what_is_no_list_of_addresses(given):
     with pytest.raises(ValueError):
-        address_list(given)
+        parse_address_list(given)
 
 
 def test_a_page_is_private_before_its_first_byte_also_if_it_overwrites_a_file(tmp_path):

@@ -17,7 +17,7 @@ import lmdb
 import pytest
 
 from shardkv.store import directory
-from shardkv.store.data_file import check_structure, online_copy
+from shardkv.store.data_file import check_safe_to_open, online_copy
 from shardkv.store.engine import CommitFailed, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from tests.store.boxes import STAMP, TABLES, content, error_line, nothing, opened, opened_readonly, put, raw
@@ -289,7 +289,7 @@ def test_an_owner_that_is_alive_is_trusted_with_a_short_file(path: Path) -> None
     with owner(path):
         size = (path / "data.mdb").stat().st_size
         os.truncate(path / "data.mdb", size - PAGE)
-        check_structure(path)
+        check_safe_to_open(path)
         os.truncate(path / "data.mdb", size)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.store.data_file import check_structure, read_file_sizes, verify_pages
+from shardkv.store.data_file import check_safe_to_open, find_page_damage, read_file_sizes
 from shardkv.store.engine import DamagedFile
 from shardkv.store.lmdb_engine import LmdbEngine
 from tests.store.boxes import STAMP, TABLES, content, error_line, opened, opened_readonly, put, raw
@@ -29,7 +29,7 @@ def test_a_truncated_file_gives_one_line_and_does_not_kill(path: Path, pages: fl
     for call in (
         lambda: LmdbEngine.open(path, TABLES, STAMP),
         lambda: LmdbEngine.open_readonly(path, TABLES),
-        lambda: check_structure(path),
+        lambda: check_safe_to_open(path),
     ):
         line = error_line(call)
         assert str(path) in line
@@ -66,7 +66,7 @@ def test_a_healthy_file_may_be_shorter_than_its_meta_page_says_and_is_opened(pat
     leave_short(path)
     sizes = read_file_sizes(path)
     assert sizes.size_bytes < sizes.needed_bytes, "LMDB writes such pages now: the walk at open has lost its reason"
-    check_structure(path)
+    check_safe_to_open(path)
     with opened_readonly(path) as engine:
         assert content(engine, "a") == {}
     with opened(path) as engine:
@@ -86,7 +86,7 @@ def test_a_file_cut_off_inside_a_large_value_is_refused_and_left_as_it_is(path: 
     cut = whole[: whole.rindex(bytes(range(256)) * 20)]
     cut = cut[: len(cut) // PAGE * PAGE]
     data.write_bytes(cut)
-    assert "a part of a long value" in verify_pages(path)[0]
+    assert "a part of a long value" in find_page_damage(path)[0]
     assert "cut off" in error_line(lambda: LmdbEngine.open(path, TABLES, STAMP), DamagedFile)
     assert data.read_bytes() == cut
     data.write_bytes(whole)
@@ -102,20 +102,20 @@ def test_a_commit_lengthens_the_file_so_that_the_next_open_need_not_walk_it(path
                 txn.delete("a", b"big")
             sizes = read_file_sizes(path)
             assert sizes.size_bytes >= sizes.needed_bytes
-    assert verify_pages(path) == []
+    assert find_page_damage(path) == []
 
 
 def test_verify_pages_sees_a_page_in_the_wrong_place(path: Path) -> None:
     fill(path)
-    assert verify_pages(path) == []
+    assert find_page_damage(path) == []
     with (path / "data.mdb").open("r+b") as file:
         file.seek(5 * PAGE)
         page = file.read(PAGE)
         file.seek(6 * PAGE)  # over every page behind it, for which of them are free is LMDB's affair
         file.write(page * (path.joinpath("data.mdb").stat().st_size // PAGE - 6))
-    assert verify_pages(path) != []
+    assert find_page_damage(path) != []
     (path / "data.mdb").write_bytes(b"")
-    assert len(verify_pages(path)) == 1
+    assert len(find_page_damage(path)) == 1
 
 
 def test_damaged_lists_every_bad_record_of_a_table(path: Path) -> None:
@@ -138,4 +138,4 @@ def test_a_long_value_that_is_replaced_in_its_own_commit_leaves_sound_pages(path
     with opened(path) as engine:
         put(engine, "a", (b"k", bytes(20_000)), (b"l", bytes(4090)), (b"k", bytes(size)), (b"l", b"short"))
         assert content(engine, "a") == {b"k": bytes(size), b"l": b"short"}
-    assert verify_pages(path) == []
+    assert find_page_damage(path) == []

@@ -12,7 +12,7 @@ from shardkv.store import map_size as sizes
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import MAP_HEADROOM_BYTES, MAP_SIZE_ENV_VAR, map_size, reader_map_size
-from shardkv.store.space import Space, format_shortage
+from shardkv.store.space import SpaceStatus, format_shortage
 from shardkv.store.stamp import Stamp
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -53,7 +53,7 @@ def test_a_wrong_variable_is_refused_and_nothing_is_created(tmp_path, monkeypatc
 
 
 def test_a_map_that_is_full_or_nearly_so_names_the_setting(tmp_path):
-    assert "`map_bytes`" in format_shortage([Space(50 * MIB, GIB, alarm=True)])
+    assert "`map_bytes`" in format_shortage([SpaceStatus(50 * MIB, GIB, alarm=True)])
     LmdbEngine.create(tmp_path / "state", TABLES, STAMP, lambda txn: None)
     engine = LmdbEngine.open(tmp_path / "state", TABLES, STAMP, map_size_bytes=MIB)
     with (

@@ -13,7 +13,7 @@ import pytest
 from shardkv.store.engine import StoreError
 from shardkv.store.failpoints import arm
 from shardkv.store.lmdb_engine import SHRINK_COPY_FILE, LmdbEngine
-from shardkv.store.space import Space, format_shortage
+from shardkv.store.space import SpaceStatus, format_shortage
 from tests.store.boxes import STAMP, TABLES, content, opened, put
 from tests.store.helpers import disarm_all
 
@@ -108,9 +108,9 @@ def test_a_failed_rename_is_an_error_unless_the_files_are_being_deleted(path, mo
 
 
 def test_a_peer_says_how_much_room_is_left_and_what_helps() -> None:
-    enough = Space(1000 * MIB, 500 * MIB, alarm=False)
+    enough = SpaceStatus(1000 * MIB, 500 * MIB, alarm=False)
     assert format_shortage([enough, enough]) == ""
-    log = Space(1000 * MIB, 52 * MIB, alarm=True, wanted_bytes=28 * MIB)
-    text = format_shortage([log, Space(1000 * MIB, 152 * MIB, False, 100 * MIB, live_bytes=70 * MIB)])
+    log = SpaceStatus(1000 * MIB, 52 * MIB, alarm=True, wanted_bytes=28 * MIB)
+    text = format_shortage([log, SpaceStatus(1000 * MIB, 152 * MIB, False, 100 * MIB, live_bytes=70 * MIB)])
     assert text.endswith("its disk has 52 MiB left; free at least 28 MiB there, or delete 44 of its 70 MiB of keys")
-    assert "its map has 50 MiB left" in format_shortage([Space(50 * MIB, 500 * MIB, alarm=True)])
+    assert "its map has 50 MiB left" in format_shortage([SpaceStatus(50 * MIB, 500 * MIB, alarm=True)])

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.space import Space, SpaceMonitor, format_shortage
+from shardkv.store.space import SpaceMonitor, SpaceStatus, format_shortage
 
 MIB = 1 << 20
 
@@ -76,7 +76,7 @@ def test_nobody_looks_at_a_dead_engine(tmp_path: Path) -> None:
 def space(disk, *, freed=0, wanted=0, live=1, map_free=10_000, alarm=None):
     """In MiB."""
     alarm = bool(wanted) if alarm is None else alarm
-    return Space(map_free * MIB, (disk + freed) * MIB, alarm, freed * MIB, wanted * MIB, live * MIB)
+    return SpaceStatus(map_free * MIB, (disk + freed) * MIB, alarm, freed * MIB, wanted * MIB, live * MIB)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client
 
 
 @asynccontextmanager
@@ -35,7 +35,7 @@ def controller_addresses(cluster: LocalCluster) -> list[str]:
 @asynccontextmanager
 async def clients(cluster: LocalCluster) -> AsyncIterator[tuple[shardkv.Client, ControllerClient, RpcClient]]:
     async with (
-        network(cluster.manifest.cluster, cluster.manifest.token) as rpc,
+        open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc,
         shardkv.connect(controller_addresses(cluster)) as kv,
     ):
         yield kv, controller_client(rpc, controller_addresses(cluster)), rpc

@@ -33,7 +33,7 @@ def make_damaged(directory: Path) -> Path:
     def fill(txn: WriteTxn) -> None:
         storage.init_log_of_new_voter(txn, PAIR)
         storage.append_entries(txn, PUTS)
-        storage.write_hard(txn, HardState(1, 0, 1, highest=PUTS[-1].id, log_end=PUTS[-1].id))
+        storage.write_hard_state(txn, HardState(1, 0, 1, highest=PUTS[-1].id, log_end=PUTS[-1].id))
 
     tables = storage.state_tables(GroupMachine().tables)
     LmdbEngine.create(directory / "state", tables, Stamp("state", CLUSTER, 1, 0, 7), storage.init_empty_state)

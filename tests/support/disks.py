@@ -10,7 +10,7 @@ from typing import Any
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, Change, pack_change, pack_config
-from shardkv.raftlog.storage import LOG_TABLES, read_hard, write_hard
+from shardkv.raftlog.storage import LOG_TABLES, read_hard_state, write_hard_state
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire.protocol import Command, Put
@@ -29,7 +29,7 @@ def fault_findings(*paths: Path) -> list[tuple[str, tuple[str, ...]]]:
 
 def set_hard_state(directory: Path, **fields: Any) -> None:
     with closing(LmdbEngine.open(directory / "log", LOG_TABLES, None)) as log, log.write() as txn:
-        write_hard(txn, replace(read_hard(txn), **fields))
+        write_hard_state(txn, replace(read_hard_state(txn), **fields))
 
 
 def write_event_log(folder: Path, name: str, *lines: dict[str, Any] | str) -> None:

@@ -15,7 +15,7 @@ from shardkv.tools.backup.floor import FLOOR_EPOCH_MS
 from shardkv.tools.inspect.disk.peer_directory import PeerView
 from shardkv.tools.recovery.copies import source_from_surviving_peer
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.simulate.phases.controller_rebuild import group_addresses, with_new_controllers
+from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_controllers, group_addresses
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 
@@ -40,7 +40,7 @@ async def lose_controllers_while(cluster, holds, shard, gid):
         await cluster._world._until(holds, 0.0002)
         cluster.store.crash()
         nursery.cancel_scope.cancel()
-    return with_new_controllers(cluster)
+    return copy_with_new_controllers(cluster)
 
 
 def standing_of(cluster, gid, past, directory=None):

@@ -9,8 +9,8 @@ from shardkv.machine.shards import recorded_shards
 from shardkv.machine.versioned import decode_row
 from shardkv.peer.disk import open_disk
 from shardkv.peer.replica import wall_ms
-from shardkv.raftlog.storage import SlotEngine, read_base
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, LogId
+from shardkv.raftlog.storage import SlotEngine, read_log_base
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, LogId
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cluster.files.settings import read_manifest
 from shardkv.tools.cluster.layout import Layout
@@ -50,7 +50,7 @@ def lasting_state(directory: Path, until_ms: int) -> tuple[LogId, dict[str, obje
         assert view.log is not None
         txn = player.view
         records = {shard: view.machine.record(txn, shard) for shard in recorded_shards(txn)}
-        return read_base(view.log)[0], {
+        return read_log_base(view.log)[0], {
             "shards": {shard: (one.state, one.num, one.incarnation, one.floor) for shard, one in records.items()},
             "rows": [row for row in txn.scan("rows") if not 0 < decode_row(b"", *row).expires_ms < until_ms],
             "expiry": [key for key, _ in txn.scan("expiry") if int.from_bytes(key[10:18]) >= until_ms],
@@ -62,7 +62,7 @@ def assert_is_restored(cluster: LocalCluster, rows: dict[bytes, bytes] = ROWS) -
     found = []
     for gid in cluster.manifest.groups.keys() - {0}:
         (base, tables), *others = (started(cluster, name) for name in cluster.manifest.names(gid))
-        assert base == RESTORED_GROUP_BASE and all(other == (base, tables) for other in others)
+        assert base == RESTORED_GROUP_BASE_LOG_ID and all(other == (base, tables) for other in others)
         found += [(key[10:], row) for key, row in tables["rows"].items()]
     assert sorted(found) == sorted(rows.items())
     assert not list(cluster.folder.glob("*/*.restoring*"))

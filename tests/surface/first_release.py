@@ -62,7 +62,7 @@ def python_lines() -> Iterator[str]:
                 yield f"python {module}.{member}"
                 if inspect.isfunction(value) and value.__module__.startswith("shardkv.tools.legacy"):
                     yield from today.lines_of(f"{module}.{member}", value)
-    for kind, members in names.OLD_MEMBERS_BY_CLASS.items():
+    for kind, members in names.OLD_ATTRIBUTES_BY_CLASS.items():
         if hasattr(resolve_name(CLASSES[kind]), "__getattr__"):
             yield from (f"python {CLASSES[kind]}.{member}" for member in members)
     with suppress(AttributeError):

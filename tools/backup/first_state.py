@@ -1,8 +1,8 @@
 """The initial state and log of each peer of a restored group.
 
-They look like the result of a snapshot at `RESTORED_GROUP_BASE`: a state that has the shards, and an empty log that
-begins after it. So a new member, or a peer that has lost its state, gets a snapshot, and never replays a log that lacks
-the keys.
+They look like the result of a snapshot at `RESTORED_GROUP_BASE_LOG_ID`: a state that has the shards, and an empty log
+that begins after it. So a new member, or a peer that has lost its state, gets a snapshot, and never replays a log that
+lacks the keys.
 
 **The rule**: all peers of a group get copies of one state. A state that was written separately would have other
 timestamps, and so another hash.
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.pages import Rows, store_rows
+from shardkv.machine.pages import RowColumns, store_rows
 from shardkv.machine.shards import ShardRecord, State, recorded_shards, shard_key_prefix
 from shardkv.machine.versioned import HASH_MODULUS, ROWS_TABLE, SHARD_KEY_PREFIX_BYTES, row_hashes
 from shardkv.raftlog.codec import CodecError
@@ -23,14 +23,14 @@ from shardkv.raftlog.storage import (
     SlotEngine,
     SlotWriteTxn,
     init_log_of_new_voter,
-    write_hard,
+    write_hard_state,
     write_log_reset_to_snapshot,
     write_slot_switch,
 )
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, HardState, Membership
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, HardState, Membership
 from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.records import prefix_stop
-from shardkv.tools.backup.file import Progress, no_progress
+from shardkv.tools.backup.file import ByteProgressCallback, no_progress
 from shardkv.tools.backup.floor import min_config_num_for_change_counter
 from shardkv.tools.backup.source import ReadOnlyShardRows
 from shardkv.wire.codes import Code
@@ -66,7 +66,7 @@ class RestoredGroupState:
     owned: Sequence[int]
     floor: int
     wall_ms: Callable[[], int]
-    progress: Progress = no_progress
+    progress: ByteProgressCallback = no_progress
 
     def estimated_bytes(self) -> int:
         """Estimate the size of the database, whose pages may be half empty. Keys that expire are stored twice."""
@@ -85,7 +85,7 @@ class RestoredGroupState:
         slot = SlotEngine(engine, machine.tables, 0)
 
         def apply(txn: WriteTxn, command: InstallChunk | Install, time_ms: int = 0) -> None:
-            reply = machine.control(txn, command, AppliedAt(RESTORED_GROUP_BASE, time_ms, membership.level))
+            reply = machine.control(txn, command, AppliedAt(RESTORED_GROUP_BASE_LOG_ID, time_ms, membership.level))
             assert reply[0] == Code.OK, f"an empty state refuses shard {command.shard}: {reply}"
 
         with slot.write() as txn:
@@ -104,9 +104,9 @@ class RestoredGroupState:
                 machine.put_record(txn, shard, filled)
                 # The shard's clock becomes the group's. One that is ahead must stay ahead, or it would stand still.
                 apply(txn, Install(shard, num, has), min(has.time_ms, self.wall_ms()))
-            write_slot_switch(txn, 0, RESTORED_GROUP_BASE, membership, machine.state_hash(txn), self.wall_ms())
+            write_slot_switch(txn, 0, RESTORED_GROUP_BASE_LOG_ID, membership, machine.state_hash(txn), self.wall_ms())
 
-    def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, Rows]]:
+    def _pages(self, staged: Mapping[int, ShardRecord]) -> Iterator[tuple[bytes, RowColumns]]:
         """Yield (scope, rows) for each page of the shards in `staged`. The scope is the key prefix under which the
         shard's rows are stored."""
         for shard, record in staged.items():
@@ -114,13 +114,16 @@ class RestoredGroupState:
             try:
                 while (page := self.keys.page(shard, after, MAX_PAGE_BYTES)).entries:
                     positions, payloads = decode_positions_and_payloads(page.entries)
-                    yield shard_key_prefix(shard, record), Rows([position[1:] for position in positions], payloads)
+                    yield (
+                        shard_key_prefix(shard, record),
+                        RowColumns([position[1:] for position in positions], payloads),
+                    )
                     self.progress("writing", len(page.entries))
                     after = page.last
             except CodecError as error:
                 raise StoreError(f"the keys of shard {shard} have changed in their temporary file") from error
 
-    def _store_some(self, txn: WriteTxn, pages: Iterator[tuple[bytes, Rows]]) -> bool:
+    def _store_some(self, txn: WriteTxn, pages: Iterator[tuple[bytes, RowColumns]]) -> bool:
         """Store rows from `pages` in `txn`, up to about `MAX_TRANSACTION_BYTES`. Return False if `pages` is
         exhausted."""
         size = 0
@@ -166,5 +169,5 @@ def fill_restored_log(txn: WriteTxn, membership: Membership) -> None:
     """Initialize the empty log/ of a restored peer to match its `RestoredGroupState`, so that the peer may vote at
     once."""
     init_log_of_new_voter(txn, membership)
-    write_hard(txn, HardState(term=RESTORED_GROUP_BASE.term, commit=RESTORED_GROUP_BASE.index))
-    write_log_reset_to_snapshot(txn, RESTORED_GROUP_BASE, membership)
+    write_hard_state(txn, HardState(term=RESTORED_GROUP_BASE_LOG_ID.term, commit=RESTORED_GROUP_BASE_LOG_ID.index))
+    write_log_reset_to_snapshot(txn, RESTORED_GROUP_BASE_LOG_ID, membership)

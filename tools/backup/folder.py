@@ -13,7 +13,7 @@ from typing import IO
 from shardkv.embedded import EMBEDDED_STORE_STAMP, STATE_DIR_NAME, is_store
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
-from shardkv.machine.pages import Rows, store_rows
+from shardkv.machine.pages import RowColumns, store_rows
 from shardkv.machine.shards import shard_key_prefix
 from shardkv.machine.versioned import PendingShardCounts
 from shardkv.peer.kvsrv import group_time_if_started_at
@@ -27,7 +27,7 @@ from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
-from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, Totals, no_progress
+from shardkv.tools.backup.file import ByteProgressCallback, CheckingWriter, Header, ShardHead, Totals, no_progress
 from shardkv.tools.backup.source import ReadOnlyShardRows, checked_rows
 from shardkv.tools.backup.target import BackupTarget, open_backup_target
 from shardkv.wire.limits import MAX_PAGE_BYTES
@@ -43,7 +43,7 @@ ROW_OVERHEAD_BYTES = 256
 """The overhead that each row adds to the size of a batch, beyond its own bytes."""
 
 
-def back_up_folder(folder: Path, file: BackupTarget, progress: Progress = no_progress) -> Totals:
+def back_up_folder(folder: Path, file: BackupTarget, progress: ByteProgressCallback = no_progress) -> Totals:
     """Back up the embedded store in `folder` to the new `file`, and return the backup's totals. A program may have the
     store open meanwhile.
 
@@ -78,7 +78,7 @@ def _read_last_commit(state: Path) -> Iterator[ReadTxn]:
             )
 
 
-def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progress = no_progress) -> bytes:
+def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: ByteProgressCallback = no_progress) -> bytes:
     """Write a backup of the embedded store's database `view` to `stream`, and return the backup's digest. Raises
     `BadFile`."""
     machine = KvMachine()
@@ -94,7 +94,7 @@ def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progr
     return writer.end()
 
 
-def must_be_empty(folder: Path) -> None:
+def require_empty_folder(folder: Path) -> None:
     """Raise `Refused` unless a restore may create a store in `folder`: it must be missing or empty, apart from hidden
     files and an unfinished restore."""
     if not folder.exists():
@@ -105,7 +105,9 @@ def must_be_empty(folder: Path) -> None:
         raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")
 
 
-def restore_folder(keys: ReadOnlyShardRows, folder: Path, floor: int, progress: Progress = no_progress) -> None:
+def restore_folder(
+    keys: ReadOnlyShardRows, folder: Path, floor: int, progress: ByteProgressCallback = no_progress
+) -> None:
     """Create an embedded store in `folder` with the rows of shard 0 of `keys`. Its new versions begin above `floor`.
 
     A crash leaves no partial store, and the call can then be repeated. Raises `Refused`, `StoreError` and `OSError`.
@@ -114,7 +116,7 @@ def restore_folder(keys: ReadOnlyShardRows, folder: Path, floor: int, progress: 
     unfinished, tables = folder / RESTORING_DIR_NAME, kvsrv_tables(KvMachine())
     path = unfinished / STATE_DIR_NAME
     with locked_directory(folder):
-        must_be_empty(folder)
+        require_empty_folder(folder)
         make_directory(unfinished)
         shutil.rmtree(path, ignore_errors=True)
         try:
@@ -133,7 +135,7 @@ def restore_folder(keys: ReadOnlyShardRows, folder: Path, floor: int, progress: 
         unfinished.rmdir()
 
 
-def _fill_store(engine: LmdbEngine, keys: ReadOnlyShardRows, floor: int, progress: Progress) -> None:
+def _fill_store(engine: LmdbEngine, keys: ReadOnlyShardRows, floor: int, progress: ByteProgressCallback) -> None:
     machine, summary = KvMachine(), keys.summary(0)
     record = machine.default_record()._replace(changes=floor, removed=floor, floor=floor, time_ms=summary.time_ms)
     contents, pages = PendingShardCounts(0, record), checked_rows(keys, 0, 1)
@@ -149,7 +151,7 @@ def _fill_store(engine: LmdbEngine, keys: ReadOnlyShardRows, floor: int, progres
         raise CannotOpen("the keys have changed in their temporary file: run the command again")
 
 
-def _store_next_batch(txn: WriteTxn, contents: PendingShardCounts, pages: Iterator[Rows]) -> bool:
+def _store_next_batch(txn: WriteTxn, contents: PendingShardCounts, pages: Iterator[RowColumns]) -> bool:
     """Store rows from `pages` in `txn`, up to about `MAX_TRANSACTION_BYTES`, and add them to `contents`. Return False
     if `pages` is exhausted."""
     size = 0

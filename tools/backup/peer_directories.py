@@ -22,7 +22,7 @@ from threading import Event
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.storage import LOG_TABLES, init_empty_state, read_applied, state_tables
-from shardkv.raftlog.types import RESTORED_GROUP_BASE
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
 from shardkv.store.directory import (
     DATA_FILE,
     InUse,
@@ -34,7 +34,7 @@ from shardkv.store.directory import (
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
-from shardkv.store.semaphores import remove_unused
+from shardkv.store.semaphores import remove_unused_semaphores
 from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, disk_free
 from shardkv.store.stamp import read_stamp, write_stamp
 from shardkv.tools.backup.file import drop_from_cache
@@ -78,7 +78,7 @@ def create_restored_group(peers: Sequence[PeerSettings], state: RestoredGroupSta
 def _remove_unfinished(peer: PeerSettings) -> None:
     if (path := peer.directory / RESTORING_DIR_NAME).is_symlink():
         raise StoreError(f"{path} is in the way, and is not from a restore: remove it")
-    remove_unused(path)
+    remove_unused_semaphores(path)
     shutil.rmtree(path, ignore_errors=True)  # what stays makes the next step fail
 
 
@@ -89,7 +89,7 @@ def _verify_earlier_restore(peer: PeerSettings, state: RestoredGroupState) -> bo
     try:
         with closing(LmdbEngine.open(peer.directory / "state", _STATE_TABLES, peer.stamp("state"))) as engine:
             with engine.read() as txn:
-                if read_applied(txn)[0] != RESTORED_GROUP_BASE:
+                if read_applied(txn)[0] != RESTORED_GROUP_BASE_LOG_ID:
                     return False
             state.verify(engine)
     except InUse:
@@ -147,14 +147,14 @@ def _copy_and_verify(source: Path, targets: Sequence[Path], state: RestoredGroup
     with closing(LmdbEngine.open_readonly(source, _STATE_TABLES)) as engine, ThreadPoolExecutor(1) as pool:
         try:
             files = [target / DATA_FILE for target in targets]
-            copying = pool.submit(_copy, source / DATA_FILE, files, deadline_s, cancelled)
+            copying = pool.submit(_copy_and_compare, source / DATA_FILE, files, deadline_s, cancelled)
             state.verify(engine)
             copying.result()
         finally:
             cancelled.set()  # Ctrl-C must not wait for gigabytes
 
 
-def _copy(source: Path, targets: Sequence[Path], deadline_s: float, cancelled: Event) -> None:
+def _copy_and_compare(source: Path, targets: Sequence[Path], deadline_s: float, cancelled: Event) -> None:
     with ExitStack() as stack, source.open("rb") as original:
         with chown_new_paths_like_parent(*targets):
             copies = [stack.enter_context(target.open("x+b")) for target in targets]

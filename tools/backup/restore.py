@@ -30,7 +30,7 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
-from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restoring, unpack_restoring
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restore_in_progress, unpack_restore_in_progress
 from shardkv.ctrler.groups import ShardGroup
 from shardkv.ctrler.move_types import ChangeOver, Move, MoveStep, UnexpectedReply
 from shardkv.ctrler.moves import Mover
@@ -60,7 +60,7 @@ def first_config(shards: int, groups: GroupAddresses, num: int) -> ShardConfig:
     return replace(ShardConfig.initial(shards).join(names), num=num)
 
 
-class Installer:
+class ShardInstaller:
     """An installer of the shards of a first configuration into their groups. Each step of an install may take up to
     `deadline_s`.
 
@@ -145,7 +145,7 @@ async def announce_restore(controller: Controller, source: str, groups: GroupAdd
     """
     while True:
         value, version = await controller.records.get(RESTORE_IN_PROGRESS_KEY)
-        begun, gids = unpack_restoring(value)
+        begun, gids = unpack_restore_in_progress(value)
         if begun == source:
             if missing := set(gids) - groups.keys():
                 raise Refused(
@@ -154,7 +154,9 @@ async def announce_restore(controller: Controller, source: str, groups: GroupAdd
                 )
             return {gid: groups[gid] for gid in gids}
         with suppress(VersionMismatch, NoKey, Maybe):
-            await controller.records.store.put(RESTORE_IN_PROGRESS_KEY, pack_restoring(source, groups), version)
+            await controller.records.store.put(
+                RESTORE_IN_PROGRESS_KEY, pack_restore_in_progress(source, groups), version
+            )
 
 
 async def publish_config(

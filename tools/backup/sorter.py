@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.config import shard_of
-from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, Rows, fill_page
+from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, RowColumns, fill_page
 from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.runs import END_OF_RUN_OFFSET, Run, RunFile
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, decode_positions_and_payloads, encode_entries
+from shardkv.wire.limits import MAX_PAGE_BYTES, MAX_SHARD_PAGE_ROWS
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, ShardSummary, decode_positions_and_payloads, encode_entries
 
 MAX_RUNS_PER_MERGE = 16
 """How many runs are merged at a time. One page of each is in memory."""
@@ -53,7 +53,7 @@ class _ShardRuns:
     repeats the last one."""
 
 
-def _encode_rows(rows: Rows) -> bytes:
+def _encode_rows(rows: RowColumns) -> bytes:
     return encode_entries([(ROW_POSITION_PREFIX + key, row) for key, row in zip(*rows, strict=True)])
 
 
@@ -85,7 +85,7 @@ class Sorter:
             places[shard].append(place)
         for shard, own in places.items():
             if shard in self._kept:
-                rows = Rows([keys[place] for place in own], [payloads[place] for place in own])
+                rows = RowColumns([keys[place] for place in own], [payloads[place] for place in own])
                 yield shard, HashedPage(b"", rows, [page.hashes[place] for place in own])
 
     def count(self, shard: int, page: HashedPage) -> None:
@@ -123,7 +123,7 @@ class Sorter:
 
         for entry in heapq.merge(*(chain.from_iterable(self._consume_run(run)) for run in runs)):
             added = len(entry[0]) + len(entry[1]) + ENTRY_OVERHEAD_BYTES
-            if entries and (size + added > MAX_PAGE_BYTES or len(entries) == MAX_COPY_ROWS):
+            if entries and (size + added > MAX_PAGE_BYTES or len(entries) == MAX_SHARD_PAGE_ROWS):
                 store()
                 size = 0
             entries.append(entry)
@@ -137,7 +137,7 @@ class Sorter:
         for page, _, _ in self._file.pages(run.first, take=True):
             yield zip(*decode_positions_and_payloads(page.entries), strict=True)
 
-    def summary(self, shard: int) -> Summary:
+    def summary(self, shard: int) -> ShardSummary:
         """Return the count, size and hash of the rows of `shard`, and the position of its last row."""
         kept = self._kept[shard]
         digest = (kept.hash % HASH_MODULUS).to_bytes(16, "big")
@@ -154,7 +154,7 @@ class Sorter:
         stored: list[Page] = []
         size = rows = 0
         for page, its_rows, following in self._file.pages(begin.offset):
-            if stored and (size + len(page.entries) > max_bytes or rows + its_rows > MAX_COPY_ROWS):
+            if stored and (size + len(page.entries) > max_bytes or rows + its_rows > MAX_SHARD_PAGE_ROWS):
                 break
             end = _PageBoundary(page.last, following)
             if page.last <= after:
@@ -163,7 +163,7 @@ class Sorter:
                 stored.append(page)
                 size, rows = size + len(page.entries), rows + its_rows
         kept.marks = (begin, end)
-        if len(stored) == 1 and begin.after == after and size <= max_bytes and rows <= MAX_COPY_ROWS:
+        if len(stored) == 1 and begin.after == after and size <= max_bytes and rows <= MAX_SHARD_PAGE_ROWS:
             return stored[0]
         return fill_page(
             chain.from_iterable(_entries_after(page.entries, after) for page in stored),

@@ -23,21 +23,21 @@ from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import summarize_shard
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, Rows, checked_page, read_page, read_shard_page_reply
+from shardkv.machine.pages import ROW_POSITION_PREFIX, Page, RowColumns, checked_page, read_page, read_shard_page_reply
 from shardkv.machine.shards import shard_key_prefix
 from shardkv.store.engine import ReadTxn
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import Freeze, Method, decode_command
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, pack_summary, restored_summary_with_floor
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, ShardSummary, pack_summary, restored_summary_with_floor
 
 
 class ReadOnlyShardRows(Protocol):
     """A read-only source of the rows of some shards, such as a backup or a peer's old state. The rows never change."""
 
-    def summary(self, shard: int) -> Summary:
-        """Return the `Summary` of `shard`. Its `last` is the position of the last row, and `time_ms` is the shard's
-        time at this call, which may be 0 if no key expires. Its session fields are to be ignored."""
+    def summary(self, shard: int) -> ShardSummary:
+        """Return the `ShardSummary` of `shard`. Its `last` is the position of the last row, and `time_ms` is the
+        shard's time at this call, which may be 0 if no key expires. Its session fields are to be ignored."""
         ...
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
@@ -46,7 +46,7 @@ class ReadOnlyShardRows(Protocol):
         ...
 
 
-def checked_rows(keys: ReadOnlyShardRows, shard: int, shards: int) -> Iterator[Rows]:
+def checked_rows(keys: ReadOnlyShardRows, shard: int, shards: int) -> Iterator[RowColumns]:
     """Yield all rows of `shard` (out of `shards` shards) from `keys`, one validated page at a time. Raises
     `CodecError`."""
     after = b""
@@ -58,7 +58,7 @@ def checked_rows(keys: ReadOnlyShardRows, shard: int, shards: int) -> Iterator[R
 class EmptyShards:
     """A `ReadOnlyShardRows` in which every shard is empty."""
 
-    def summary(self, shard: int) -> Summary:
+    def summary(self, shard: int) -> ShardSummary:
         """Return the summary of an empty shard."""
         return EMPTY_SUMMARY
 
@@ -79,8 +79,8 @@ class PeerStateShardRows:
         self._view = view
         self._time_ms = time_ms
 
-    def summary(self, shard: int) -> Summary:
-        """Return the `Summary` of `shard` in the view, as `ReadOnlyShardRows.summary` describes."""
+    def summary(self, shard: int) -> ShardSummary:
+        """Return the `ShardSummary` of `shard` in the view, as `ReadOnlyShardRows.summary` describes."""
         record = self._machine.record(self._view, shard)
         key = versioned.last_key(self._view, shard_key_prefix(shard, record))
         time_ms = record.time_ms and max(record.time_ms, self._time_ms() + record.ahead_ms)
@@ -114,7 +114,7 @@ class FrozenGroupStandIn:
         self._floor = floor
         self._sent = sent
 
-    def summary(self, shard: int) -> Summary:
+    def summary(self, shard: int) -> ShardSummary:
         """Return the summary with which `shard` is installed, including the floor if there is one."""
         summary = self._shards.summary(shard)
         return summary if self._floor is None else restored_summary_with_floor(summary, self._floor)

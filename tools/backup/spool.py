@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from shardkv.machine.versioned import decode_row, encode_row, row_hash
 from shardkv.tools.backup.file import BackupReader, HashedPage, ShardHead
 from shardkv.tools.backup.sorter import Sorter
-from shardkv.wire.shard_copy import Summary
+from shardkv.wire.shard_copy import ShardSummary
 
 
 class BackupSortedByShard(Sorter):
@@ -58,9 +58,9 @@ class BackupSortedByShard(Sorter):
             rows.payloads[place], hashes[place] = row, row_hash(key, row)
         return HashedPage(b"", rows, hashes)
 
-    def summary(self, shard: int) -> Summary:
-        """Return the `Summary` of `shard`, as `ReadOnlyShardRows.summary` describes, with the backup's highest count of
-        changes."""
+    def summary(self, shard: int) -> ShardSummary:
+        """Return the `ShardSummary` of `shard`, as `ReadOnlyShardRows.summary` describes, with the backup's highest
+        count of changes."""
         time_ms = self._times_ms.get(shard, 0)
         time_ms = time_ms and max(time_ms, self._wall_ms())
         return super().summary(shard)._replace(changes=self.totals.changes, time_ms=time_ms)

@@ -50,9 +50,9 @@ from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_statuses
 from shardkv.tools.common.cuts import links_between
-from shardkv.tools.common.page import Bars, Chart, Grid
+from shardkv.tools.common.page import BarChart, Chart, Grid
 from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, put_and_check_demo_keys
 from shardkv.tools.proxy import UNRELIABLE, behind_proxy
 
@@ -273,7 +273,7 @@ async def _connect_clients(
 ) -> AsyncIterator[tuple[DemoRun, ControllerClient]]:
     controllers = list(cluster.addresses(0).values())
     async with (
-        network(cluster.manifest.cluster, cluster.manifest.token) as rpc,
+        open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc,
         TcpRpcClient(routes=routes, token=find_token()) as calls,
         TcpRpcClient(routes=routes, token=find_token()) as others,
         shardkv.connect(controllers, deadline_s=CASE_TIMEOUT_S, routes=routes) as kv,
@@ -344,7 +344,7 @@ async def _run_load_with_fault(
 # --- all of them -----------------------------------------------------------------------------------------------------
 
 
-async def run_controllers(folder: Path, plan: Plan, tell: ProgressCallback) -> Report:
+async def run_controllers_benchmark(folder: Path, plan: Plan, tell: ProgressCallback) -> Report:
     """Run every case of `plan` in interleaved rounds under `folder`, and return the report. A case that fails has the
     error in its result."""
     reporting = ReportBuilder("controllers", folder)
@@ -365,12 +365,12 @@ async def run_controllers(folder: Path, plan: Plan, tell: ProgressCallback) -> R
             else:
                 found[case].append(figures)
                 tell(f"round {number + 1}: {case.name()}: {figures['seconds']:.2f} s, {figures['rpcs']:.0f} RPCs")
-    reporting.report.results = [_result(case, found[case], errors.get(case)) for case in plan.cases]
+    reporting.report.results = [_case_result(case, found[case], errors.get(case)) for case in plan.cases]
     reporting.probe()
     return reporting.end()
 
 
-def _result(case: Case, rounds: list[dict[str, float | None]], error: str | None) -> dict[str, Any]:
+def _case_result(case: Case, rounds: list[dict[str, float | None]], error: str | None) -> dict[str, Any]:
     return {
         "store": case.store,
         "peers": case.peers,
@@ -422,15 +422,15 @@ def controllers_charts(report: Report) -> Sequence[Chart]:
     fault."""
     charts: list[Chart] = []
     for net in dict.fromkeys(result["network"] for result in report.results):
-        charts.append(_bars(report, net, "seconds", f"Scenario 5D, {net} network: seconds"))
-        charts.append(_bars(report, net, "unavailable_s", f"Nobody answers queries, {net} network: seconds"))
+        charts.append(_bar_chart(report, net, "seconds", f"Scenario 5D, {net} network: seconds"))
+        charts.append(_bar_chart(report, net, "unavailable_s", f"Nobody answers queries, {net} network: seconds"))
     return charts
 
 
-def _bars(report: Report, network: str, name: str, title: str) -> Bars:
+def _bar_chart(report: Report, network: str, name: str, title: str) -> BarChart:
     results = [result for result in report.results if result["network"] == network]
     down = tuple(dict.fromkeys(result["down"] for result in results))
     found = {(_store_label(r), r["down"]): r["figures"].get(name, {}).get("median") for r in results}
     stores = list(dict.fromkeys(_store_label(result) for result in results))
     rows = tuple((store, tuple(found.get((store, one)) for one in down)) for store in stores)
-    return Bars(title, "s", tuple("nobody down" if one == "nobody" else one for one in down), rows)
+    return BarChart(title, "s", tuple("nobody down" if one == "nobody" else one for one in down), rows)

@@ -29,9 +29,15 @@ from typing import Any
 import trio
 
 from shardkv.tools.bench.generator import BenchError
-from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
+from shardkv.tools.bench.report import Histogram, Usage, cpu_between, read_process_usages
 from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
-from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, Workload, draw_key_numbers, key_of, random_value_bytes
+from shardkv.tools.bench.workload import (
+    GET_SHARE_BY_OPERATION,
+    Workload,
+    benchmark_key,
+    draw_key_numbers,
+    random_value_bytes,
+)
 from shardkv.tools.cluster.processes import free_ports
 
 RESULT_LINE_PREFIX = "shardkv-bench "
@@ -91,7 +97,7 @@ class LoadResult:
 def lua_script(workload: Workload, rng: Random) -> str:
     """Return the Lua script that makes wrk send `workload` to etcd's JSON gateway."""
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
-    keys = ",".join(f'"{to_base64(key_of(number, workload.value_bytes))}"' for number in range(workload.keys))
+    keys = ",".join(f'"{to_base64(benchmark_key(number, workload.value_bytes))}"' for number in range(workload.keys))
     return _WRK_LUA_TEMPLATE.format(
         keys=keys,
         draws=",".join(str(number + 1) for number in picked),
@@ -111,7 +117,7 @@ def workload_json_for_go_generator(workload: Workload, rng: Random) -> str:
     """Return `workload` as the JSON that `etcd_load.go` reads from its standard input."""
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     found = {
-        "keys": [to_base64(key_of(number, workload.value_bytes)) for number in range(workload.keys)],
+        "keys": [to_base64(benchmark_key(number, workload.value_bytes)) for number in range(workload.keys)],
         "value": to_base64(random_value_bytes(rng, workload.value_bytes)),
         "draws": picked,
         "gets": [rng.random() < workload.reads for _ in picked],
@@ -120,14 +126,14 @@ def workload_json_for_go_generator(workload: Workload, rng: Random) -> str:
     return json.dumps(found)
 
 
-def read_output(output: str) -> LoadResult:
+def parse_generator_output(output: str) -> LoadResult:
     """Parse the result line in a load generator's `output`. Raises `BadOutput` if it is missing or malformed."""
     lines = [line for line in output.splitlines() if line.startswith(RESULT_LINE_PREFIX)]
     if len(lines) != 1:
         raise BadOutput(f"the load generator printed no results: {output.strip()[-200:]!r}")
     try:
         found = json.loads(lines[0].removeprefix(RESULT_LINE_PREFIX))
-        latencies = histogram(found["latencies"])
+        latencies = histogram_from_rows(found["latencies"])
         seconds = found["duration_us"] / 1e6
         failed, broken = int(found["status"]), int(found["socket"])
     except (ValueError, KeyError, TypeError) as error:
@@ -135,7 +141,7 @@ def read_output(output: str) -> LoadResult:
     return LoadResult(latencies, seconds, failed, broken)
 
 
-def histogram(rows: Sequence[Sequence[int]]) -> Histogram:
+def histogram_from_rows(rows: Sequence[Sequence[int]]) -> Histogram:
     """Build a `Histogram` from `rows` of [latency in microseconds, number of requests]."""
     found = Histogram()
     for time_us, count in rows:
@@ -165,7 +171,7 @@ TXN_PUTS_MAX = 128
 TXN_BYTES_MAX = 1 << 20
 FAILED_SHARE_MAX = 0.01
 GO_LOAD_GENERATOR_SOURCE = Path(__file__).with_name("etcd_load.go")
-GO_PATH = Path("/usr/share/gocode")
+DEBIAN_GOPATH = Path("/usr/share/gocode")
 """Where Debian has the sources of Go libraries."""
 DEBIAN_GO_PACKAGES = "golang-go and golang-etcd-server-dev"
 
@@ -178,7 +184,7 @@ _FSYNCS_PER_METRIC_COUNT = {
 
 def has_go_client() -> bool:
     """Return whether Go and Debian's sources of etcd's Go client are installed."""
-    return shutil.which("go") is not None and (GO_PATH / "src/go.etcd.io/etcd/clientv3").is_dir()
+    return shutil.which("go") is not None and (DEBIAN_GOPATH / "src/go.etcd.io/etcd/clientv3").is_dir()
 
 
 def _need_etcd() -> None:
@@ -199,7 +205,7 @@ def build_load_generator(folder: Path) -> Path | None:
     if not has_go_client():
         return None
     program = folder / "etcd_load"
-    environment = {**os.environ, "GOPATH": str(GO_PATH), "GO111MODULE": "off"}
+    environment = {**os.environ, "GOPATH": str(DEBIAN_GOPATH), "GO111MODULE": "off"}
     command = ["go", "build", "-o", str(program), str(GO_LOAD_GENERATOR_SOURCE)]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -299,7 +305,7 @@ class EtcdSystem:
     async def fill(self, workload: Workload) -> None:
         """See `System.fill`."""
         leader = await self.leader()
-        keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
+        keys = [benchmark_key(number, workload.value_bytes) for number in range(workload.keys)]
         value = random_value_bytes(Random(1), workload.value_bytes)
         for body in put_transaction_bodies(keys, value, TXN_BYTES_MAX, TXN_PUTS_MAX):
             await trio.to_thread.run_sync(leader.post, "/v3/kv/txn", body)
@@ -329,7 +335,7 @@ class EtcdSystem:
         return sum(member.syncs() for member in self.members)
 
     def _resource_usage(self) -> dict[str, Usage]:
-        return usages({member.name: member.process.pid for member in self.members})
+        return read_process_usages({member.name: member.process.pid for member in self.members})
 
     async def _run_load(self, leader: Member, file: Path, clients: int, seconds: float) -> tuple[LoadResult, float]:
         """Run the load generator against `leader` for `seconds`, and return its result and the CPU seconds that it
@@ -353,7 +359,7 @@ class EtcdSystem:
         with file.open("rb") as given:
             done = await trio.run_process(command, stdin=given, capture_stdout=True, capture_stderr=True, check=False)
         try:
-            result = read_output((done.stdout + done.stderr).decode(errors="replace"))
+            result = parse_generator_output((done.stdout + done.stderr).decode(errors="replace"))
         except BadOutput as error:
             raise BenchError(str(error)) from error
         if result.failed + result.broken > FAILED_SHARE_MAX * result.latencies.total:

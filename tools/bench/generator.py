@@ -1,7 +1,7 @@
 """Load generators: processes that all start their load at the same moment, and exit when the measurement ends.
 
-Each is `python -m shardkv.tools.bench.generator`, with a `Job` as one line of JSON on standard input. It uses `wire`,
-or the Python client with one task for each client, as a service on Trio would.
+Each is `python -m shardkv.tools.bench.generator`, with a `LoadGeneratorJob` as one line of JSON on standard input. It
+uses `wire`, or the Python client with one task for each client, as a service on Trio would.
 
 It writes lines of JSON: {"event": "ready"} when it knows where the servers are; then it waits for a line on standard
 input; {"event": "measuring"} after the warm-up; {"event": "done", ...} with the keys of `GeneratorResult`, or {"event":
@@ -34,9 +34,9 @@ from shardkv.raftlog.net.base import NetworkError
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Histogram
 from shardkv.tools.bench.wire import LoadError, LoadTimings, Routes, WireLoad
-from shardkv.tools.bench.workload import Job, Workload, draw_key_numbers, key_of, random_value_bytes
+from shardkv.tools.bench.workload import LoadGeneratorJob, Workload, benchmark_key, draw_key_numbers, random_value_bytes
 from shardkv.tools.cluster.processes import ProcessError, child_environment
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 from shardkv.tools.common.workers import exit_with_parent
 from shardkv.wire.codes import Code
 
@@ -95,7 +95,7 @@ class CombinedResult:
         self.repeated += message["repeated"]
 
 
-async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[None]]) -> CombinedResult:
+async def run_jobs(jobs: Sequence[LoadGeneratorJob], on_measuring: Callable[[], Awaitable[None]]) -> CombinedResult:
     """Run a generator per job at the same time. `on_measuring` is awaited when all have warmed up. Their processes are
     ended in every case. Raises `BenchError`."""
     combined = CombinedResult()
@@ -116,7 +116,9 @@ async def run_jobs(jobs: Sequence[Job], on_measuring: Callable[[], Awaitable[Non
 
 
 async def _coordinate(
-    pairs: Sequence[tuple[GeneratorProcess, Job]], on_measuring: Callable[[], Awaitable[None]], combined: CombinedResult
+    pairs: Sequence[tuple[GeneratorProcess, LoadGeneratorJob]],
+    on_measuring: Callable[[], Awaitable[None]],
+    combined: CombinedResult,
 ) -> None:
     """Send each generator its job, start them all together, and merge their results into `combined`."""
     longest = max(job.warm_up_s + job.measure_s for _, job in pairs)
@@ -167,7 +169,7 @@ async def run_load_via_python_client(
     # Draw everything in advance, so that random numbers cost no time during the measurement.
     picked = draw_key_numbers(workload.choice, workload.keys, rng)
     is_get = [rng.random() < workload.reads for _ in picked]
-    keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
+    keys = [benchmark_key(number, workload.value_bytes) for number in range(workload.keys)]
     value = random_value_bytes(rng, workload.value_bytes)
     measuring = False
 
@@ -222,7 +224,7 @@ def print_event(event: str, **fields: Any) -> None:
 async def find_routes(controllers: tuple[str, ...]) -> Routes:
     """Ask the `controllers` which group serves each shard, and each group for its leader. Return the routes, with each
     leader first among its group's addresses. Raises `LoadError`."""
-    async with network(b"", find_token()) as rpc:
+    async with open_rpc_client(b"", find_token()) as rpc:
         with trio.move_on_after(FIND_LEADERS_TIMEOUT_S):
             reply = await GroupCaller(rpc, 0, controllers, rng=Random()).call(
                 QUERY_METHOD, [None], deadline_s=FIND_LEADERS_TIMEOUT_S
@@ -246,7 +248,7 @@ async def find_routes(controllers: tuple[str, ...]) -> Routes:
     raise LoadError(f"not every group has a leader after {FIND_LEADERS_TIMEOUT_S:.0f} s")
 
 
-def run_job(job: Job) -> GeneratorResult | None:
+def run_job(job: LoadGeneratorJob) -> GeneratorResult | None:
     """Run `job` once the parent process says to start, and return its measurements, or None for a job that only fills
     in keys. Raises `LoadError`."""
     rng = Random(job.seed)
@@ -288,7 +290,7 @@ def main() -> int:
     """Run one job; return the exit code."""
     exit_with_parent(os.getppid())
     try:
-        measured = run_job(Job.read(json.loads(sys.stdin.readline())))
+        measured = run_job(LoadGeneratorJob.read(json.loads(sys.stdin.readline())))
     except (LoadError, KvError, NetworkError, BaseExceptionGroup) as error:
         if not isinstance(first := flatten_exception_group(error)[0], LoadError | KvError | NetworkError):
             raise

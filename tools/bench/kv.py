@@ -29,14 +29,14 @@ from shardkv.tools.bench.report import (
     Report,
     ReportBuilder,
     format_median,
+    format_spread_percent,
     median,
-    spread_text,
     summarize_rounds,
 )
 from shardkv.tools.bench.system import Sample, System, our_system
 from shardkv.tools.bench.workload import LoadPoint, Plan
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.common.page import Bars, Chart, Grid
+from shardkv.tools.common.page import BarChart, Chart, Grid
 
 REPLICAS = 3
 GENERATOR_BUSY_WARN_SHARE = 0.85
@@ -78,7 +78,7 @@ OtherSystemFactory = Callable[[Path], Any]
 """A function that takes a directory, and returns an async context manager that starts the `System` to compare with."""
 
 
-async def run_kv(
+async def run_kv_benchmark(
     folder: Path,
     plan: Plan,
     tell: ProgressCallback,
@@ -219,7 +219,7 @@ _TABLE_COLUMNS = (
 )
 
 
-def kv_grids(report: Report) -> Sequence[Grid]:
+def kv_tables(report: Report) -> Sequence[Grid]:
     """Return the results as a single table, with a row for each load point and system."""
     titles = [title for title, _, _ in _TABLE_COLUMNS]
     grid = Grid("Gets and puts", ["load", "system", titles[0], "+-%", *titles[1:], "ratio"], words=2)
@@ -228,7 +228,7 @@ def kv_grids(report: Report) -> Sequence[Grid]:
         cells = [format_median(figures, name, form) for _, name, form in _TABLE_COLUMNS]
         ratio = f"{result['ratio']:.2f}" if "ratio" in result else ""
         system = f"{result['system']} ({result['interface']})"
-        grid.add(result["point"], system, cells[0], spread_text(figures, "ops_per_s"), *cells[1:], ratio)
+        grid.add(result["point"], system, cells[0], format_spread_percent(figures, "ops_per_s"), *cells[1:], ratio)
     return [grid]
 
 
@@ -245,8 +245,8 @@ def kv_charts(report: Report) -> Sequence[Chart]:
         )
 
     return [
-        Bars("Operations per second", "/s", systems, rows("ops_per_s"), missing=""),
-        Bars("Latency, 99 %", "ms", systems, rows("p99_ms"), missing=""),
+        BarChart("Operations per second", "/s", systems, rows("ops_per_s"), missing=""),
+        BarChart("Latency, 99 %", "ms", systems, rows("p99_ms"), missing=""),
     ]
 
 

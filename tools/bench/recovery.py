@@ -45,27 +45,27 @@ from shardkv.tools.bench.report import (
     Report,
     ReportBuilder,
     format_median,
+    format_spread_percent,
     median,
     quantile,
-    spread_text,
+    read_process_usage,
+    read_process_usages,
     summarize_rounds,
-    usage,
-    usages,
 )
 from shardkv.tools.bench.system import OurSystem, our_system
-from shardkv.tools.bench.workload import KEYS_MAX, Workload, key_of
+from shardkv.tools.bench.workload import KEYS_MAX, Workload, benchmark_key
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
-from shardkv.tools.common.page import Bars, Chart, Grid, Lines
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client
+from shardkv.tools.common.page import BarChart, Chart, Grid, LineChart
 
 VALUE_BYTES = 128
-FIRST_GET_ATTEMPT_S = 0.25
+FIRST_GET_ATTEMPT_TIMEOUT_S = 0.25
 """The deadline of each attempt at the first get after a restart, after which it is retried."""
 RESTART_TIMEOUT_S = 60.0
 CATCH_UP_TIMEOUT_S = 300.0
 BACKGROUND_LOAD_MAX_S = 600.0
 LOAD_BEFORE_KILL_S = 0.5
-POLL_S = 0.005
+CATCH_UP_POLL_S = 0.005
 LARGE_VALUE_BYTES, LARGE_VALUE_KEYS = 4 << 10, 6 << 10
 """The size and number of the large values. Together they are 24 MiB, more than the leader's log keeps, so a follower
 that missed them needs a snapshot."""
@@ -100,11 +100,11 @@ async def measure_group_restart(system: OurSystem, keys: int) -> dict[str, float
     with cluster.locked():
         for name in names:
             cluster.process(name).start(settings_file(cluster.folder, name))
-    async with shardkv.connect(system.controllers, deadline_s=FIRST_GET_ATTEMPT_S) as kv:
+    async with shardkv.connect(system.controllers, deadline_s=FIRST_GET_ATTEMPT_TIMEOUT_S) as kv:
         with trio.move_on_after(RESTART_TIMEOUT_S) as scope:
             while True:
                 with suppress(KvError):
-                    await kv.get(key_of(0, VALUE_BYTES))
+                    await kv.get(benchmark_key(0, VALUE_BYTES))
                     break
         answered = time.monotonic()
     if scope.cancelled_caught:
@@ -120,7 +120,9 @@ async def measure_group_restart(system: OurSystem, keys: int) -> dict[str, float
 
 
 def _memory_mb(system: OurSystem, names: Sequence[str]) -> float:
-    found = [used for name in names if (pid := system.cluster.process(name).pid()) and (used := usage(pid))]
+    found = [
+        used for name in names if (pid := system.cluster.process(name).pid()) and (used := read_process_usage(pid))
+    ]
     return max((used.memory_bytes for used in found), default=0) / 1e6
 
 
@@ -166,7 +168,7 @@ async def time_catch_up(system: OurSystem, name: str) -> float:
             own = await cluster.peer(name)
             if own is not None and own["applied"][1] >= status["commit"]:
                 return time.monotonic() - imported
-            await trio.sleep(POLL_S)
+            await trio.sleep(CATCH_UP_POLL_S)
     raise BenchError(f"{name} has not caught up after {CATCH_UP_TIMEOUT_S:.0f} s")
 
 
@@ -326,9 +328,9 @@ class PeakMemory:
         """Sample the memory of the peers of groups 1 and 2, until cancelled."""
         names = [name for gid in (1, 2) for name in system.cluster.addresses(gid)]
         pids = {name: pid for name in names if (pid := system.cluster.process(name).pid()) is not None}
-        self.before = {name: used.memory_bytes for name, used in usages(pids).items()}
+        self.before = {name: used.memory_bytes for name, used in read_process_usages(pids).items()}
         while True:
-            for name, used in usages(pids).items():
+            for name, used in read_process_usages(pids).items():
                 if used.memory_bytes > self.memory_bytes:
                     self.memory_bytes, self.by = used.memory_bytes, name
             await trio.sleep(MEMORY_POLL_S)
@@ -360,7 +362,7 @@ async def _put_all(system: OurSystem, keys: Sequence[bytes], value_bytes: int) -
 async def time_move(system: OurSystem, shard: int, gid: int) -> float:
     """Move `shard` to group `gid`, and return the seconds until the new configuration is in force and the old owner has
     released the shard."""
-    async with network(b"", find_token()) as rpc:
+    async with open_rpc_client(b"", find_token()) as rpc:
         began = time.monotonic()
         await controller_client(rpc, system.controllers).move(shard, gid, deadline_s=MOVE_TIMEOUT_S)
         return time.monotonic() - began
@@ -375,7 +377,7 @@ async def measure_moves(
     others = Workload("put", 64, 128)
     results = []
     async with our_system(folder, layout, "shardkv x2") as system:
-        async with network(b"", find_token()) as rpc:
+        async with open_rpc_client(b"", find_token()) as rpc:
             owners = (await controller_client(rpc, system.controllers).query()).shards
         shard, home = 0, owners[0]
         others = replace(others, without_shard=shard)
@@ -399,7 +401,12 @@ async def measure_moves(
         calm, found = [], []
         for number in range(rounds):
             sample = await system.measure(half, WARM_UP_S, measure_s, 2 + number)
-            calm.append({"share": sample.operations / sample.seconds / half.rate_per_s, **_latencies(sample.figures())})
+            calm.append(
+                {
+                    "share": sample.operations / sample.seconds / half.rate_per_s,
+                    **_latency_percentiles(sample.figures()),
+                }
+            )
             found.append(await _move_under_load(system, shard, away, written, half, alone_s))
             share = 100 * (found[-1]["share"] or 0)
             tell(f"moved beside a load: {found[-1]['mb_per_s']:.0f} MB/s, the others keep {share:.0f} %")
@@ -409,7 +416,7 @@ async def measure_moves(
     return results
 
 
-def _latencies(figures: dict[str, float | None]) -> dict[str, float | None]:
+def _latency_percentiles(figures: dict[str, float | None]) -> dict[str, float | None]:
     return {name: figures[name] for name in ("p50_ms", "p99_ms", "p999_ms")}
 
 
@@ -445,7 +452,7 @@ async def _move_under_load(
     return {
         **moved,
         "share": sample.operations / sample.seconds / load.rate_per_s,
-        **_latencies(sample.figures()),
+        **_latency_percentiles(sample.figures()),
     }
 
 
@@ -469,7 +476,7 @@ async def measure_move_pauses(
 async def _longest_stall_during_move(system: OurSystem) -> float:
     """Move shard 0 to the other group, and return the longest pause, in seconds, of a client that keeps putting into
     it."""
-    async with network(b"", find_token()) as rpc:
+    async with open_rpc_client(b"", find_token()) as rpc:
         owner = (await controller_client(rpc, system.controllers).query()).shards[0]
     puts = PutLoop(MOVE_TIMEOUT_S)
     async with shardkv.connect(system.controllers) as kv, trio.open_nursery() as nursery:
@@ -517,7 +524,7 @@ FULL_PLAN = Plan(
 )
 
 
-async def run_recovery(folder: Path, plan: Plan, tell: ProgressCallback) -> Report:
+async def run_recovery_benchmark(folder: Path, plan: Plan, tell: ProgressCallback) -> Report:
     """Run the parts of `plan` one after another, each on its own cluster under `folder`, and return the report."""
     reporting = ReportBuilder("recovery", folder)
     results = reporting.report.results
@@ -540,7 +547,7 @@ async def run_recovery(folder: Path, plan: Plan, tell: ProgressCallback) -> Repo
     return reporting.end()
 
 
-def recovery_grids(report: Report) -> Sequence[Grid]:
+def recovery_tables(report: Report) -> Sequence[Grid]:
     """Return a table for each kind of result in `report`."""
     restart = Grid(
         "Restart of a group, killed under load", ["peers", "keys", "first get s", "+-%", "listening s", "MB"], 0
@@ -558,7 +565,7 @@ def recovery_grids(report: Report) -> Sequence[Grid]:
             case "restart":
                 cells = [
                     format_median(found, "first_get_s"),
-                    spread_text(found, "first_get_s"),
+                    format_spread_percent(found, "first_get_s"),
                     format_median(found, "listening_s"),
                 ]
                 restart.add(
@@ -581,7 +588,9 @@ def recovery_grids(report: Report) -> Sequence[Grid]:
                 )
             case "pause":
                 pause.add(
-                    f"{result['bytes'] / 1e6:.0f}", format_median(found, "pause_s"), spread_text(found, "pause_s")
+                    f"{result['bytes'] / 1e6:.0f}",
+                    format_median(found, "pause_s"),
+                    format_spread_percent(found, "pause_s"),
                 )
             case "fail-over":
                 words = ("min_ms", "p50_ms", "p90_ms", "p99_ms", "max_ms")
@@ -601,7 +610,7 @@ def recovery_charts(report: Report) -> Sequence[Chart]:
             (f"{r['keys']:,} keys, {r['peers']} peers", (float(r["figures"]["first_get_s"]["median"]),))
             for r in restarts
         )
-        charts.append(Bars("Restart to the first get", "s", ("first get",), rows))
+        charts.append(BarChart("Restart to the first get", "s", ("first get",), rows))
     if pauses:
         series = {
             f"{r['way']} ({r['trials']} trials)": [
@@ -609,5 +618,5 @@ def recovery_charts(report: Report) -> Sequence[Chart]:
             ]
             for r in pauses
         }
-        charts.append(Lines("Failover: pauses of a client", "pause, ms", "share of the trials", series, log_x=True))
+        charts.append(LineChart("Failover: pauses of a client", "pause, ms", "share of the trials", series, log_x=True))
     return charts

@@ -1,7 +1,7 @@
 """Redis as a system to benchmark: one server that fsyncs each write before it answers, driven by Redis's own
 redis-benchmark.
 
-Both programs come from Debian's packages redis-server and redis-tools. `read_output` parses the output of
+Both programs come from Debian's packages redis-server and redis-tools. `parse_benchmark_output` parses the output of
 redis-benchmark, and does no I/O.
 """
 
@@ -22,7 +22,7 @@ import trio
 
 from shardkv.tools.bench.etcd import BadOutput, children_cpu_s
 from shardkv.tools.bench.generator import BenchError
-from shardkv.tools.bench.report import Histogram, cpu_between, usages
+from shardkv.tools.bench.report import Histogram, cpu_between, read_process_usages
 from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
 from shardkv.tools.bench.workload import Workload
 from shardkv.tools.cluster.processes import free_ports
@@ -46,7 +46,7 @@ def need_programs() -> None:
             raise BenchError(f"{program} is not installed: Debian's package {package} has it")
 
 
-def read_output(text: str) -> tuple[Histogram, float]:
+def parse_benchmark_output(text: str) -> tuple[Histogram, float]:
     """Parse the output `text` of redis-benchmark, and return its latencies and its duration in seconds. Raises
     `BadOutput`."""
     took = _ELAPSED_SECONDS_PATTERN.search(text)
@@ -113,9 +113,9 @@ class RedisSystem:
         estimated from the warm-up's speed. It ignores `seed`."""
         warm, took, _ = await self._run(workload, CALIBRATION_REQUESTS)
         warm, took, _ = await self._run(workload, max(CALIBRATION_REQUESTS, int(warm.total / took * warm_up_s)))
-        before = usages({"redis": self._process.pid})
+        before = read_process_usages({"redis": self._process.pid})
         latencies, seconds, load_cpu_s = await self._run(workload, int(warm.total / took * measure_s))
-        cpu_s = cpu_between(before, usages({"redis": self._process.pid}))
+        cpu_s = cpu_between(before, read_process_usages({"redis": self._process.pid}))
         gets, puts = (latencies, Histogram()) if workload.reads else (Histogram(), latencies)
         return Sample(gets, puts, seconds, {**cpu_s, LOAD_GENERATOR_NAME: load_cpu_s}, {"redis": "leader"})
 
@@ -134,7 +134,7 @@ class RedisSystem:
         command = ["redis-benchmark", *(str(word) for pair in options.items() for word in pair)]
         done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
         try:
-            latencies, seconds = read_output(done.stdout.decode(errors="replace"))
+            latencies, seconds = parse_benchmark_output(done.stdout.decode(errors="replace"))
         except BadOutput as error:
             raise BenchError(str(error)) from error
         return latencies, max(seconds, 1e-3), children_cpu_s() - before

@@ -97,7 +97,7 @@ def median(values: Sequence[float]) -> float:
     return ordered[middle] if len(ordered) % 2 else (ordered[middle - 1] + ordered[middle]) / 2
 
 
-def spread(values: Sequence[float]) -> float:
+def relative_range(values: Sequence[float]) -> float:
     """Return the range of `values` (maximum minus minimum) divided by their median. Return NaN if there are none, and 0
     if the median is 0."""
     if not values:
@@ -121,7 +121,7 @@ class Usage:
     memory_bytes: int
 
 
-def usage(pid: int) -> Usage | None:
+def read_process_usage(pid: int) -> Usage | None:
     """Return the CPU time and current memory of the process `pid`, or None if it has exited."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
@@ -140,19 +140,19 @@ def parse_usage(stat: str, status: str) -> Usage:
     return Usage(ticks / _CLOCK_TICKS_PER_S, 1024 * int(own[0]) if own else 0)
 
 
-def usages(pids: Mapping[str, int]) -> dict[str, Usage]:
+def read_process_usages(pids: Mapping[str, int]) -> dict[str, Usage]:
     """Return the `Usage` of each process in `pids`, by name. Processes that have exited are left out."""
-    found = {name: usage(pid) for name, pid in pids.items()}
+    found = {name: read_process_usage(pid) for name, pid in pids.items()}
     return {name: used for name, used in found.items() if used is not None}
 
 
 def cpu_between(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> dict[str, float]:
     """Return the CPU seconds that each process used between the snapshots `before` and `after`, by name. Processes that
     are not in both are left out."""
-    return {name: after[name].cpu_s - before[name].cpu_s for name in _common_names(before, after)}
+    return {name: after[name].cpu_s - before[name].cpu_s for name in _process_names_in_both(before, after)}
 
 
-def _common_names(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> Iterable[str]:
+def _process_names_in_both(before: Mapping[str, Usage], after: Mapping[str, Usage]) -> Iterable[str]:
     return (name for name in before if name in after)
 
 
@@ -219,11 +219,11 @@ def machine_facts(folder: Path) -> dict[str, object]:
     versions, and load average."""
     load, _, _ = os.getloadavg()
     return {
-        "processor": _processor(),
+        "processor": _cpu_model_name(),
         "cores": len(os.sched_getaffinity(0)),  # type: ignore[attr-defined, unused-ignore]
         "memory_gb": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 1e9, 1),
         "kernel": platform.release(),
-        "file_system": file_system(folder),
+        "file_system": file_system_type(folder),
         "python": sys.version.split()[0],
         **{name: version(name) for name in ("trio", "lmdb", "cbor2")},
         "load_average": round(load, 2),
@@ -242,13 +242,13 @@ def machine_warnings(facts: dict[str, object]) -> list[str]:
     return found
 
 
-def _processor() -> str:
+def _cpu_model_name() -> str:
     lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
     names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]  # tidy: Linux's
     return names[0] if names else platform.machine()
 
 
-def file_system(folder: Path) -> str:
+def file_system_type(folder: Path) -> str:
     """The kind of file system that a directory is on, as the kernel names it."""
     mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace").splitlines()
     return file_system_type_from_mounts(folder.resolve(), mounts)
@@ -340,7 +340,7 @@ def summarize_rounds(rounds: Sequence[Mapping[str, float | None]]) -> dict[str, 
     for name in rounds[0]:
         values = [value for one in rounds if (value := one[name]) is not None]
         if len(values) == len(rounds):
-            found[name] = {"median": median(values), "spread": spread(values), "rounds": values}
+            found[name] = {"median": median(values), "spread": relative_range(values), "rounds": values}
     return found
 
 
@@ -364,7 +364,7 @@ def format_median(figures: Mapping[str, Mapping[str, Any]], name: str, form: str
     return "-" if value is None or math.isnan(value) else format(scale * value, form)
 
 
-def spread_text(figures: Mapping[str, Mapping[str, Any]], name: str) -> str:
+def format_spread_percent(figures: Mapping[str, Mapping[str, Any]], name: str) -> str:
     """Format the spread of the figure `name` across rounds as a percentage of its median, without the % sign. Return
     "-" if there is none."""
     value = figures.get(name, {}).get("spread")

@@ -22,7 +22,7 @@ from typing import Any
 
 import trio
 
-from shardkv.tools.bench.kv import run_kv
+from shardkv.tools.bench.kv import run_kv_benchmark
 from shardkv.tools.bench.recovery import measure_group_restart
 from shardkv.tools.bench.report import (
     ProgressCallback,
@@ -30,14 +30,14 @@ from shardkv.tools.bench.report import (
     ReportBuilder,
     cpu_between,
     format_median,
-    spread_text,
+    format_spread_percent,
     summarize_rounds,
 )
 from shardkv.tools.bench.system import FSYNCS_PER_COMMIT, OurSystem, our_system
 from shardkv.tools.bench.workload import BASE_WORKLOAD, LoadPoint, Workload
 from shardkv.tools.bench.workload import Plan as KvPlan
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.common.page import Bars, Chart, Grid, Lines
+from shardkv.tools.common.page import BarChart, Chart, Grid, LineChart
 
 BENCHMARK_PARTS = ("groups", "idle", "growth")
 OVERWRITTEN_KEY_COUNT = 10_000
@@ -106,7 +106,7 @@ async def _measure_groups(folder: Path, plan: Plan, tell: ProgressCallback) -> l
         )
         place = folder / str(groups)
         place.mkdir(parents=True)
-        report = await run_kv(place, KvPlan(points, plan.rounds, plan.warm_up_s, plan.measure_s), tell)
+        report = await run_kv_benchmark(place, KvPlan(points, plan.rounds, plan.warm_up_s, plan.measure_s), tell)
         put, get = (result["figures"] for result in report.results)
         figures = {"put_per_s": put["ops_per_s"], "get_per_s": get["ops_per_s"]}
         cpu = {"put_leader_cpu_us": put["leader_cpu_us"], "get_leader_cpu_us": get["leader_cpu_us"]}
@@ -168,7 +168,7 @@ async def _measure_at_size(system: OurSystem, by: str, count: int, plan: Plan) -
     """Return the result for group 1 after `count` puts: the peers' sizes after settling and, unless `count` is 0,
     throughput, CPU use and restart time."""
     await trio.sleep(plan.settle_s)
-    figures: dict[str, float | None] = {**await peer_sizes(system)}
+    figures: dict[str, float | None] = {**await max_peer_sizes_mb(system)}
     if count:
         for operation in ("put", "get"):
             load = replace(
@@ -183,7 +183,7 @@ async def _measure_at_size(system: OurSystem, by: str, count: int, plan: Plan) -
     return {"kind": "growth", "by": by, "count": count, "figures": summarize_rounds([figures])}
 
 
-async def peer_sizes(system: OurSystem) -> dict[str, float]:
+async def max_peer_sizes_mb(system: OurSystem) -> dict[str, float]:
     """Return the memory, state, log and file sizes of group 1's peers in MB, each as the maximum over the peers."""
     names = list(system.cluster.addresses(1))
     look = await system.snapshot_usage()
@@ -204,7 +204,7 @@ def _disk_bytes(folder: Path) -> int:
 _SIZE_FIGURE_NAMES = ("memory_mb", "state_mb", "log_mb", "files_mb")
 
 
-def scale_grids(report: Report) -> Sequence[Grid]:
+def scale_tables(report: Report) -> Sequence[Grid]:
     """Return a table for each part of the benchmark that `report` has results for."""
     cpu = ("put, leaders' CPU us", "get, leaders' CPU us")
     groups = Grid("Groups, 64 clients for each", ["groups", "puts/s", "+-%", "gets/s", "+-%", *cpu], 0)
@@ -220,7 +220,7 @@ def scale_grids(report: Report) -> Sequence[Grid]:
                 speeds = [
                     text
                     for name in ("put_per_s", "get_per_s")
-                    for text in (format_median(found, name, ",.0f"), spread_text(found, name))
+                    for text in (format_median(found, name, ",.0f"), format_spread_percent(found, name))
                 ]
                 used = [format_median(found, f"{operation}_leader_cpu_us", ".1f") for operation in ("put", "get")]
                 groups.add(str(result["groups"]), *speeds, *used)
@@ -246,12 +246,13 @@ def _footprint_text(report: Report) -> str:
     if len(grown) < 2:
         return ""
     memory, state, files = (
-        _median(grown[-1], name) - _median(grown[0], name) for name in ("memory_mb", "state_mb", "files_mb")
+        _figure_median(grown[-1], name) - _figure_median(grown[0], name)
+        for name in ("memory_mb", "state_mb", "files_mb")
     )
     return f" ({grown[-1]['count']:,} keys take {memory:.0f} MB of memory, {state:.0f} MB of state, {files:.0f} MB of files)"
 
 
-def _median(result: dict[str, Any], name: str) -> float:
+def _figure_median(result: dict[str, Any], name: str) -> float:
     return float(result["figures"][name]["median"])
 
 
@@ -261,8 +262,10 @@ def scale_charts(report: Report) -> Sequence[Chart]:
     charts: list[Chart] = []
     groups = [result for result in report.results if result["kind"] == "groups"]
     if groups:
-        rows = tuple((f"{r['groups']} groups", (_median(r, "put_per_s"), _median(r, "get_per_s"))) for r in groups)
-        charts.append(Bars("Operations per second, 64 clients for each group", "/s", ("put", "get"), rows))
+        rows = tuple(
+            (f"{r['groups']} groups", (_figure_median(r, "put_per_s"), _figure_median(r, "get_per_s"))) for r in groups
+        )
+        charts.append(BarChart("Operations per second, 64 clients for each group", "/s", ("put", "get"), rows))
     for by, title in (
         ("keys", "Sizes of a peer by its keys"),
         ("overwrites", "Sizes of a peer by puts to 10,000 keys"),
@@ -270,8 +273,8 @@ def scale_charts(report: Report) -> Sequence[Chart]:
         grown = [result for result in report.results if result["kind"] == "growth" and result["by"] == by]
         if grown:
             lines = {
-                name.removesuffix("_mb"): [(float(result["count"]), _median(result, name)) for result in grown]
+                name.removesuffix("_mb"): [(float(result["count"]), _figure_median(result, name)) for result in grown]
                 for name in _SIZE_FIGURE_NAMES
             }
-            charts.append(Lines(title, "puts so far", "MB", lines))
+            charts.append(LineChart(title, "puts so far", "MB", lines))
     return charts

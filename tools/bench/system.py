@@ -19,12 +19,12 @@ from shardkv.compiled import version_text
 from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.bench.generator import BenchError, CombinedResult, run_jobs
-from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
-from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, Job, Workload
+from shardkv.tools.bench.report import Histogram, Usage, cpu_between, read_process_usages
+from shardkv.tools.bench.workload import GET_SHARE_BY_OPERATION, LoadGeneratorJob, Workload
 from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 
 LOAD_GENERATOR_NAME = "load"
 """The process name under which a `Sample` lists the CPU time of all load generators together."""
@@ -180,9 +180,11 @@ class OurSystem:
         """Return each peer's current resource use and status counters."""
         processes = {name: self.cluster.process(name).pid() for name in self.cluster.addresses()}
         statuses = await peer_statuses(self._rpc, self.cluster.addresses(), STATUS_TIMEOUT_S)
-        return UsageSnapshot(usages({name: pid for name, pid in processes.items() if pid is not None}), statuses)
+        return UsageSnapshot(
+            read_process_usages({name: pid for name, pid in processes.items() if pid is not None}), statuses
+        )
 
-    def _split_job(self, job: Job) -> list[Job]:
+    def _split_job(self, job: LoadGeneratorJob) -> list[LoadGeneratorJob]:
         clients = job.workload.clients
         count = min(self._generators, clients)
         shares = [clients // count + (number < clients % count) for number in range(count)]
@@ -204,7 +206,9 @@ class OurSystem:
         """Put each key of `workload` with a number in `range(first, end)` once."""
         filling = replace(workload, operation="put", clients=FILL_CLIENTS, connections=1)
         limit_s = 60.0 + (end - first) / FILL_MIN_KEYS_PER_S
-        await run_jobs([Job(self.controllers, filling, 0.0, limit_s, 1, fill=(first, end))], trio.lowlevel.checkpoint)
+        await run_jobs(
+            [LoadGeneratorJob(self.controllers, filling, 0.0, limit_s, 1, fill=(first, end))], trio.lowlevel.checkpoint
+        )
 
     async def measure(
         self,
@@ -223,7 +227,7 @@ class OurSystem:
             before = await self.snapshot_usage()
             await on_begin()
 
-        jobs = self._split_job(Job(self.controllers, workload, warm_up_s, measure_s, seed))
+        jobs = self._split_job(LoadGeneratorJob(self.controllers, workload, warm_up_s, measure_s, seed))
         combined = await run_jobs(jobs, on_measuring)
         return _sample_from_measurements(combined, before, await self.snapshot_usage())
 
@@ -274,7 +278,7 @@ async def our_system(folder: Path, layout: Layout, name: str, generators: int = 
     cluster = LocalCluster(folder)
     try:
         await cluster.up(layout)
-        async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+        async with open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc:
             yield OurSystem(cluster, rpc, name, generators)
     finally:
         with trio.CancelScope(shield=True):

@@ -30,7 +30,7 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
 )
 from shardkv.raftlog.net.tcp_link import ClientHandshake
-from shardkv.tools.bench.workload import Workload, draw_key_numbers, key_of, random_value_bytes
+from shardkv.tools.bench.workload import Workload, benchmark_key, draw_key_numbers, random_value_bytes
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
 
@@ -170,7 +170,7 @@ class WireLoad:
         self._due = 0.0
         self._idle: list[_SimulatedClient] = []
         self._value = value = random_value_bytes(rng, workload.value_bytes)
-        self._keys = [key_of(number, workload.value_bytes) for number in range(workload.keys)]
+        self._keys = [benchmark_key(number, workload.value_bytes) for number in range(workload.keys)]
         self._shards = [routes.shard_of(key) for key in self._keys]
         # Encode the commands in advance, to keep that work out of the measurement.
         self._puts = [encode_command(Put(key, value, None)) for key in self._keys] if workload.reads < 1 else []
@@ -326,7 +326,7 @@ class WireLoad:
         assert self._keys_to_fill is not None
         number = next(self._keys_to_fill, None)
         if number is not None:
-            key = key_of(number, self._workload.value_bytes)
+            key = benchmark_key(number, self._workload.value_bytes)
             self._put(session, self._routes.shard_of(key), encode_command(Put(key, self._value, None)), now)
 
     def _next(self, session: _SimulatedClient, now: float) -> None:

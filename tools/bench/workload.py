@@ -70,7 +70,7 @@ def size_text(size: int) -> str:
     return f"{size >> 10} KiB" if size >= 1024 and size % 1024 == 0 else f"{size} B"
 
 
-def key_of(number: int, value_bytes: int) -> bytes:
+def benchmark_key(number: int, value_bytes: int) -> bytes:
     """Return the benchmark key `number` for values of `value_bytes`. Each value size has its own set of keys."""
     return f"bench-{value_bytes}-{number:08}".encode()
 
@@ -92,7 +92,7 @@ def draw_key_numbers(choice: str, keys: int, rng: Random, count: int = PREDRAWN_
 
 
 @dataclass(frozen=True)
-class Job:
+class LoadGeneratorJob:
     """The task of one load generator, which it reads as a line of JSON from standard input. Times are in seconds.
 
     With `fill` set to (first, end), the generator instead puts each key with a number in that range once, and measures
@@ -111,7 +111,7 @@ class Job:
         return asdict(self)
 
     @classmethod
-    def read(cls, given: dict[str, Any]) -> Job:
+    def read(cls, given: dict[str, Any]) -> LoadGeneratorJob:
         """Build a job from the JSON data `given`, as `to_json` returns it."""
         controllers: Sequence[str] = given["controllers"]
         fill = None if given["fill"] is None else (int(given["fill"][0]), int(given["fill"][1]))

@@ -16,7 +16,7 @@ import trio
 
 from shardkv.errors import flatten_exception_group
 from shardkv.tools.chaos.places import Place, SmallDisk
-from shardkv.tools.chaos.system import Member, Process, System, call
+from shardkv.tools.chaos.system import Member, Process, System, call_user_function
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.proxy import Proxy
 
@@ -111,7 +111,7 @@ class Arena:
         report no leader among themselves, or if asking fails."""
         members = [member for member in self.members(gid) if member.name != but and member.process.is_running()]
         try:
-            found = await call(self.system.leader, members)
+            found = await call_user_function(self.system.leader, members)
         except Exception:  # noqa: BLE001  # tidy: a user's method may raise anything while members are down
             return None
         return found.name if found in members else None
@@ -138,7 +138,7 @@ class Arena:
         self.dead.update(member.name for member in members)
         self._hit.update(member.name for member in members)
         for member in members:
-            await call(self.system.kill, member)
+            await call_user_function(self.system.kill, member)
         for member in members:
             if not await member.process.wait_ended(10.0):
                 raise ProcessError(f"{member.name}: still there 10 s after kill -9")
@@ -149,7 +149,7 @@ class Arena:
         down = [member for name in names if not (member := self.member(name)).process.is_running()]
         async with trio.open_nursery() as nursery:
             for member in down:
-                nursery.start_soon(call, self.system.start, member)
+                nursery.start_soon(call_user_function, self.system.start, member)
         self.dead.difference_update(member.name for member in down)
 
     async def stop(self, name: str) -> None:
@@ -160,7 +160,7 @@ class Arena:
             raise ProcessError(f"{name} does not run")
         self.dead.add(name)
         self._hit.add(name)
-        await call(self.system.stop, member)
+        await call_user_function(self.system.stop, member)
         if not await member.process.wait_ended(GRACEFUL_STOP_LIMIT_S):
             await self.kill([name])
 
@@ -216,6 +216,6 @@ class Arena:
 
     async def _why_not_ready(self) -> str:
         try:
-            return "" if await call(self.system.ready) else "it is not ready"
+            return "" if await call_user_function(self.system.ready) else "it is not ready"
         except Exception as error:  # noqa: BLE001  # tidy: a user's method may raise anything while members are down
             return str(flatten_exception_group(error)[0]) or repr(error)

@@ -131,7 +131,7 @@ class ShardkvSystem(System):
         """Stop the peers, check their disks with the tools of `shardkv inspect`, and return a line for each problem."""
         wrong = await self.cluster.damage()  # any damage is a finding, because no fault corrupts synced data
         await self.cluster.down()
-        self.checked, found = await trio.to_thread.run_sync(judge_directories, self.cluster)
+        self.checked, found = await trio.to_thread.run_sync(check_peer_disks, self.cluster)
         return wrong + found
 
     # --- what only some faults need ----------------------------------------------------------------------------------
@@ -197,7 +197,9 @@ async def open_cluster(
         await cluster.mount(layout)
         async with AsyncExitStack() as stack:
             proxy = await stack.enter_async_context(behind_proxy(cluster, layout, Random(rng.getrandbits(32))))
-            rpc = await stack.enter_async_context(peer_calls.network(cluster.manifest.cluster, cluster.manifest.token))
+            rpc = await stack.enter_async_context(
+                peer_calls.open_rpc_client(cluster.manifest.cluster, cluster.manifest.token)
+            )
             _enable_failpoints_and_clocks(cluster)
             try:
                 await cluster.up(layout)
@@ -255,17 +257,21 @@ def set_clock(folder: Path, name: str, offset_s: int) -> None:
     beside.replace(path)
 
 
-def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
+def check_peer_disks(cluster: LocalCluster) -> tuple[str, list[str]]:
     """Check the disks of the stopped peers of `cluster` with the tools of `shardkv inspect`. Return a summary of what
     was checked, and a line for each problem."""
     manifest = cluster.manifest
     directories = [cluster.folder / name for name in manifest.names()]
     wrong = [
         f"inspect verify: {place}: {finding}"
-        for place, findings in run_checks.findings(directories).items()
+        for place, findings in run_checks.problem_texts_by_place(directories).items()
         for finding in findings
     ]
-    wrong += [f"{place.name} saw its group contradict its own history" for place in directories if saw_log_fork(place)]
+    wrong += [
+        f"{place.name} saw its group contradict its own history"
+        for place in directories
+        if journal_records_log_fork(place)
+    ]
     entries = 0
     for gid in manifest.groups:
         members = [str(cluster.folder / name) for name in manifest.names(gid)]
@@ -279,7 +285,7 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
     )
 
 
-def saw_log_fork(directory: Path) -> bool:
+def journal_records_log_fork(directory: Path) -> bool:
     """Return whether the journal in a peer's `directory` records a fork of the log. Only the journal shows it reliably:
     the peer keeps running, and a later snapshot hides the fork from the logs."""
     with suppress(reader_client.Unreadable):  # `inspect verify` reports that

@@ -75,13 +75,13 @@ async def hung_disk(arena: Arena, rng: Random) -> AsyncIterator[str]:
     if not await as_shardkv_system(arena).set_failpoints(name, "save.commit=sleep:30"):
         await clear_failpoints(arena, name, "save.commit")
         raise FaultSkipped(f"{name} could not be armed")
-    hang = _HungPeer(arena, name)
+    hang = _HungPeerTimer(arena, name)
     await hang.measure_failover(gid)
     yield name
     await hang.measure_exit()
 
 
-class _HungPeer:
+class _HungPeerTimer:
     """The measurements on a peer that is armed to hang at its next save. In an idle group that save may take a while to
     come, so all times are measured from it."""
 

@@ -16,7 +16,7 @@ from shardkv.tools.chaos.process_faults import (
     PROCESS_FAULTS,
 )
 from shardkv.tools.chaos.reconfig_faults import (
-    CHANGE_FAULTS,
+    CONFIG_CHANGE_FAULTS,
 )
 from shardkv.tools.common.fault_names import resolve_alias
 from shardkv.tools.legacy import names as old_names
@@ -25,7 +25,7 @@ from shardkv.tools.legacy import names as old_names
 def all_faults() -> list[ChaosFault]:
     """Return all faults: those of processes, the network, disks and configuration changes, in that order."""
 
-    return [*PROCESS_FAULTS, *NETWORK_FAULTS, *DISK_FAULTS, *CHANGE_FAULTS]
+    return [*PROCESS_FAULTS, *NETWORK_FAULTS, *DISK_FAULTS, *CONFIG_CHANGE_FAULTS]
 
 
 class UnknownFault(ValueError):

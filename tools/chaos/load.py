@@ -314,8 +314,8 @@ class KvWorkload(HistoryWorkload):
         if isinstance(kv, SystemClient) or what < 0.92:
             self._values += 1
             value = b"%s:%d" % (client.name.encode(), self._values)
-            return _Operation("put", key, lambda: _write_result(kv.put(key, value, version)), value, version)
-        return _Operation("delete", key, lambda: _write_result(kv.delete(key, version)), None, version)
+            return _Operation("put", key, lambda: _await_write_result(kv.put(key, value, version)), value, version)
+        return _Operation("delete", key, lambda: _await_write_result(kv.delete(key, version)), None, version)
 
     async def _run_operation(self, client: LoadClient, kv: KvClient, asked: _Operation, seen: SeenVersions) -> str:
         """Run the operation `asked`, record it, and return its result as the history names it, such as "ok" or
@@ -363,7 +363,7 @@ async def _await_read_result(call: Awaitable[tuple[bytes, int | None]]) -> tuple
     return await call
 
 
-async def _write_result(call: Awaitable[int | None]) -> tuple[bytes | None, int | None]:
+async def _await_write_result(call: Awaitable[int | None]) -> tuple[bytes | None, int | None]:
     return None, await call
 
 
@@ -474,9 +474,9 @@ class WatchLockWorkload:
 
 
 BULK_VALUE_BYTES = 64 << 10
-BULK_KEYS = 256
+BULK_KEY_COUNT = 256
 """How many keys the bulk writers cycle through."""
-BULK_WRITERS = 8
+BULK_WRITER_COUNT = 8
 BULK_FINAL_READ_DEADLINE_S = 30.0
 """How long a read of each value may take at the end."""
 
@@ -486,14 +486,14 @@ class BulkWriteWorkload:
 
     def __init__(self, bytes_per_s: float) -> None:
         self.written_bytes = 0
-        self._pause_s = BULK_WRITERS * BULK_VALUE_BYTES / bytes_per_s
+        self._pause_s = BULK_WRITER_COUNT * BULK_VALUE_BYTES / bytes_per_s
         self._possible: dict[int, set[int]] = {}
         """For each key, the numbers of the values that it may have now. 0 stands for a missing key."""
 
     async def work(self, client: LoadClient) -> None:
         """Write forever, with several writers."""
         async with trio.open_nursery() as nursery:
-            for writer in range(BULK_WRITERS):
+            for writer in range(BULK_WRITER_COUNT):
                 nursery.start_soon(self._write, client, writer)
 
     async def _write(self, client: LoadClient, writer: int) -> None:
@@ -502,8 +502,8 @@ class BulkWriteWorkload:
         async with client.connect() as kv:
             while True:
                 number += 1
-                # `BULK_KEYS` is a multiple of `BULK_WRITERS`, so no two writers share a key.
-                key = (number * BULK_WRITERS + writer) % BULK_KEYS
+                # `BULK_KEY_COUNT` is a multiple of `BULK_WRITER_COUNT`, so no two writers share a key.
+                key = (number * BULK_WRITER_COUNT + writer) % BULK_KEY_COUNT
                 possible = self._possible.setdefault(key, {0})
                 possible.add(number)  # before the put: a cancelled write may still take effect
                 try:

@@ -32,7 +32,7 @@ EXTRA_SKIPS_ALLOWED = 5
 """How many skipped attempts of a fault are tolerated on top of three per cycle, before the run stops waiting for that
 fault."""
 
-ScheduledFaults = tuple[ChaosFault, ...] | tuple[FaultKind, FaultKind]
+FaultsOfOneStep = tuple[ChaosFault, ...] | tuple[FaultKind, FaultKind]
 
 
 @dataclass
@@ -67,7 +67,7 @@ def fault_schedule(faults: Sequence[ChaosFault], seed: int) -> Iterator[tuple[in
     """Yield a run's steps endlessly, each as (step number, faults to inject together). The order depends only on
     `seed`. `faults` must not be empty."""
     kinds = {kind: [fault for fault in faults if fault.kind is kind] for kind in PAIRABLE_FAULT_KINDS}
-    deck: list[ScheduledFaults] = [(fault,) for fault in faults]
+    deck: list[FaultsOfOneStep] = [(fault,) for fault in faults]
     deck += [(one, other) for one, other in combinations(PAIRABLE_FAULT_KINDS, 2) if kinds[one] and kinds[other]]
     numbers = count(1)
     for turn in count():

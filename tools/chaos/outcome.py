@@ -83,7 +83,7 @@ def format_debug_hints(outcome: ChaosOutcome) -> list[str]:
     return [line for moment in outcome._moments for line in moment.lines(outcome.bands)]
 
 
-def summary(outcome: ChaosOutcome) -> dict[str, Any]:
+def outcome_as_json(outcome: ChaosOutcome) -> dict[str, Any]:
     """The result as numbers: the output of `shardkv chaos --json`."""
     meter, plan = outcome.meter, outcome.plan
     seconds = meter.seconds if meter is not None else []

@@ -9,7 +9,7 @@ from typing import Any
 from shardkv.tools.chaos.faults import all_faults
 from shardkv.tools.chaos.load import Second
 from shardkv.tools.chaos.nemesis import FaultInterval
-from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, format_debug_hints, summary
+from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, format_debug_hints, outcome_as_json
 from shardkv.tools.common.page import (
     COLOUR_BAD,
     COLOUR_MUTED,
@@ -19,7 +19,7 @@ from shardkv.tools.common.page import (
     Grid,
     Lane,
     Lanes,
-    Lines,
+    LineChart,
     Page,
     Span,
     SpanKind,
@@ -46,7 +46,7 @@ SPAN_KINDS = (
 
 def page(outcome: ChaosOutcome) -> str:
     """Return the HTML of the report for `outcome`."""
-    found = summary(outcome)
+    found = outcome_as_json(outcome)
     text = (
         f"{found['lasted_s'] / 60:.1f} minutes, {found['system']}, {found['clients']} clients: "
         f"{found['acknowledged_writes']} writes acknowledged, {found['answered_reads']} reads answered, "
@@ -67,7 +67,7 @@ def page(outcome: ChaosOutcome) -> str:
         Card(outcome.verdict.capitalize(), line, tone="bad", details=[("Finding", line), *where])
         for line in outcome.findings
     ]
-    stalls = _client_stalls(outcome.meter.seconds if outcome.meter else [], outcome.bands)
+    stalls = _client_stall_cards(outcome.meter.seconds if outcome.meter else [], outcome.bands)
     result = f"{outcome.verdict.capitalize()} after {len(faults)} fault{'s' * (len(faults) != 1)}."
     return Page(
         title,
@@ -102,7 +102,7 @@ def _fault_card(interval: FaultInterval) -> Card:
     )
 
 
-def _client_stalls(seconds: Sequence[Second], bands: Sequence[FaultInterval]) -> list[Card]:
+def _client_stall_cards(seconds: Sequence[Second], bands: Sequence[FaultInterval]) -> list[Card]:
     """Return a card for each period of at least `MIN_REPORTED_STALL_S` in which clients were blocked or failed and no
     call was answered, longest first."""
     stalled = [bool(one.blocked or one.failed) and not (one.writes or one.reads) for one in seconds]
@@ -145,9 +145,9 @@ def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:
     }
     latencies = {"slow": latency_ms(0.99), "median": latency_ms(0.5)}
     waiting = {"waiting": mean(lambda one: one.blocked)}
-    yield Lane("calls per second", chart=Lines("", "", "", calls, filled=True, height=80))
-    yield Lane("latency in ms", chart=Lines("", "", "", latencies, log_y=True, height=70))
-    yield Lane("waiting clients", chart=Lines("", "", "", waiting, filled=True, height=60))
+    yield Lane("calls per second", chart=LineChart("", "", "", calls, filled=True, height=80))
+    yield Lane("latency in ms", chart=LineChart("", "", "", latencies, log_y=True, height=70))
+    yield Lane("waiting clients", chart=LineChart("", "", "", waiting, filled=True, height=60))
 
 
 def _fault_lanes(bands: Sequence[FaultInterval]) -> Iterator[Lane]:

@@ -14,7 +14,7 @@ from random import Random
 import trio
 
 import shardkv
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.config import shard_of
 from shardkv.errors import KvError, flatten_exception_group
 from shardkv.peer.status import ROLLED_BACK_NOTE, PeerStatus
@@ -41,7 +41,7 @@ FOLLOWER_ACK_WAIT_S = 0.3
 CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
 CLOCK_STEP_NOTICE_WAIT_S = 1.5
 """The time within which an idle peer notices a step of its clock, and stores the time again."""
-ELECTION_DEADLINE_S = 20.0
+FAILOVER_CALL_DEADLINE_S = 20.0
 """How long a call may take while its group elects a leader."""
 LONG_TTL_S, SHORT_TTL_S, EXPIRY_OUTAGE_S = 1800.0, 1.0, 2.5
 """The TTLs of a long-lived and a short-lived key, and the length of the outage across which they are checked."""
@@ -177,7 +177,7 @@ def _copy_and_fsync(sources: list[Path], targets: list[Path]) -> None:
 
 
 @asynccontextmanager
-async def _paused(arena: Arena, names: list[str]) -> AsyncIterator[str]:
+async def _pause_peers(arena: Arena, names: list[str]) -> AsyncIterator[str]:
     for name in names:
         arena.signal(name, signal.SIGSTOP)
     try:
@@ -190,7 +190,7 @@ async def _paused(arena: Arena, names: list[str]) -> AsyncIterator[str]:
 @asynccontextmanager
 async def pause_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause a leader with SIGSTOP. Afterwards it must notice that it no longer leads."""
-    async with _paused(arena, [await arena.some_leader(rng.choice(arena.gids))]) as text:
+    async with _pause_peers(arena, [await arena.some_leader(rng.choice(arena.gids))]) as text:
         yield text
 
 
@@ -198,7 +198,7 @@ async def pause_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
 async def pause_some(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause some or all peers of a group with SIGSTOP."""
     names = arena.names(rng.choice(arena.gids))
-    async with _paused(arena, sorted(rng.sample(names, rng.randint(1, len(names))))) as text:
+    async with _pause_peers(arena, sorted(rng.sample(names, rng.randint(1, len(names))))) as text:
         yield text
 
 
@@ -251,7 +251,7 @@ async def _check_expiry_across_outage(arena: Arena) -> AsyncIterator[None]:
         arena.findings.append(f"a key for {SHORT_TTL_S:g} s was read after more than {EXPIRY_OUTAGE_S:g} s")
 
 
-def _shard_peers(arena: Arena) -> list[str]:
+def _shard_group_peer_names(arena: Arena) -> list[str]:
     return [member.name for member in arena.members() if member.group]
 
 
@@ -259,7 +259,7 @@ def _shard_peers(arena: Arena) -> list[str]:
 async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Step the wall clocks of all shard groups, and then kill and restart their peers. They must not mistake the step
     for downtime when they expire keys."""
-    names, step = _shard_peers(arena), rng.choice((-3_600, 3_600, 86_400))
+    names, step = _shard_group_peer_names(arena), rng.choice((-3_600, 3_600, 86_400))
     try:
         async with _check_expiry_across_outage(arena):
             for name in names:
@@ -279,7 +279,7 @@ async def clock_step_and_restart(arena: Arena, rng: Random) -> AsyncIterator[str
 async def simulate_machine_suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Pause all shard groups at once, and check that keys still expire on time. Their clocks keep running, as the clock
     that a peer uses does during a system suspend."""
-    async with _check_expiry_across_outage(arena), _paused(arena, _shard_peers(arena)):
+    async with _check_expiry_across_outage(arena), _pause_peers(arena, _shard_group_peer_names(arena)):
         await trio.sleep(EXPIRY_OUTAGE_S)
     yield "all shard groups"
 
@@ -289,20 +289,22 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of
     the client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
     controllers, key, given = unproxied_controller_client(arena), b"{outage}key", await arena.some_leader(0)
-    async with shardkv.connect(as_shardkv_system(arena).cluster.address(given), deadline_s=ELECTION_DEADLINE_S) as kv:
+    async with shardkv.connect(
+        as_shardkv_system(arena).cluster.address(given), deadline_s=FAILOVER_CALL_DEADLINE_S
+    ) as kv:
         try:
             before = await controllers.query(deadline_s=CONFIG_CHANGE_LIMIT_S)
             await kv.put(key, b"before")
         except KvError as error:
             raise FaultSkipped(f"the client could not begin: {error}") from error
         await arena.kill([given])
-        with trio.move_on_after(ELECTION_DEADLINE_S) as asking:
+        with trio.move_on_after(FAILOVER_CALL_DEADLINE_S) as asking:
             # With fewer than three controllers, the others have no majority to answer with.
             if len(arena.names(0)) > 2:
                 await kv._router.refresh()
         if asking.cancelled_caught:
             arena.findings.append(
-                f"a client that was given {given} found no other controller in {ELECTION_DEADLINE_S:g} s"
+                f"a client that was given {given} found no other controller in {FAILOVER_CALL_DEADLINE_S:g} s"
             )
         leader = await arena.some_leader(kv._router.owner(key))
         await arena.kill([leader, *(name for name in arena.names(0) if name != given)])
@@ -321,16 +323,16 @@ async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
 async def _probe_calls_for_failure(kv: shardkv.Client, key: bytes) -> str:
     """Try a lock, a put, a get and a watch on `key`. Return a description of the first failure or timeout, or "" if all
     succeed."""
-    with trio.move_on_after(2 * ELECTION_DEADLINE_S):
+    with trio.move_on_after(2 * FAILOVER_CALL_DEADLINE_S):
         try:
-            async with kv.lock(key + b" lock", ttl=CONFIG_CHANGE_LIMIT_S, deadline_s=ELECTION_DEADLINE_S) as lock:
+            async with kv.lock(key + b" lock", ttl=CONFIG_CHANGE_LIMIT_S, deadline_s=FAILOVER_CALL_DEADLINE_S) as lock:
                 await kv.put(key, b"after", lock=lock)
             await kv.get(key)
             await anext(kv.watch(key))
         except KvError as error:
             return repr(error)
         return ""
-    return f"no end after {2 * ELECTION_DEADLINE_S:g} s"
+    return f"no end after {2 * FAILOVER_CALL_DEADLINE_S:g} s"
 
 
 @asynccontextmanager
@@ -349,8 +351,8 @@ async def overflow_sessions(arena: Arena, rng: Random) -> AsyncIterator[str]:
             except KvError as error:
                 arena.findings.append(f"the first write of a client to an aged shard has failed: {error!r}")
 
-        await call_each(visitors[:-1], lambda visitor: visitor.put(key, b""))
-        async with trio.open_nursery() as nursery, _paused(arena, arena.names(kv._router.owner(key))):
+        await call_each_concurrently(visitors[:-1], lambda visitor: visitor.put(key, b""))
+        async with trio.open_nursery() as nursery, _pause_peers(arena, arena.names(kv._router.owner(key))):
             nursery.start_soon(first_write)
             await trio.sleep(0.5)
     yield f"{MAX_SESSIONS_PER_SCOPE + 1} clients"

@@ -61,7 +61,7 @@ async def _try_to_move_random_shard(arena: Arena, rng: Random) -> str:
 
 
 @asynccontextmanager
-async def move(arena: Arena, rng: Random) -> AsyncIterator[str]:
+async def move_some_shards(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Move a few shards, one after another."""
     yield "; ".join([await _try_to_move_random_shard(arena, rng) for _ in range(rng.randint(1, 3))])
 
@@ -183,8 +183,10 @@ def _compare_recovery_with_disk(arena: Arena, name: str, info: dict[str, Any]) -
         arena.findings.append(f"{name} recovered configuration {reported!r}; its directory had {info['config']!r}")
 
 
-CHANGE_FAULTS = [
-    ChaosFault("move", FaultKind.CHANGE, "shards move between groups", move, last_s=(0.0, 0.2), sharded=True),
+CONFIG_CHANGE_FAULTS = [
+    ChaosFault(
+        "move", FaultKind.CHANGE, "shards move between groups", move_some_shards, last_s=(0.0, 0.2), sharded=True
+    ),
     ChaosFault(
         "leave-join",
         FaultKind.CHANGE,

@@ -34,12 +34,12 @@ from shardkv.tools.chaos.load import (
 from shardkv.tools.chaos.machine import UserStateMachineCluster, UserStateMachineSystem
 from shardkv.tools.chaos.moments import Moment, locate_violations
 from shardkv.tools.chaos.nemesis import STEP_PAUSE_S, USER_SYSTEM_STEP_PAUSE_S, ChaosNemesis, FaultInterval
-from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
+from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, outcome_as_json
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.reconfig_faults import move_random_shard
 from shardkv.tools.chaos.servers import open_servers
-from shardkv.tools.chaos.system import call
+from shardkv.tools.chaos.system import call_user_function
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.common.fault_names import resolve_alias
 from shardkv.user_files import write_private
@@ -169,7 +169,7 @@ class _ChaosRun:
         if self.watches is not None:
             findings += await self.watches.judge(self.client("watches judge", {}))
         self.tell("checking the servers themselves")
-        findings += await call(self.arena.system.check) or []
+        findings += await call_user_function(self.arena.system.check) or []
         self.outcome.judged = self.arena.system.checked or f"{len(self.workload.history())} operations judged"
         self.arena.check_exit_codes()
         self.record_finding_times(0.0)  # only the end shows these, so any fault may be the cause
@@ -255,5 +255,5 @@ def _why_fault_is_impossible(fault: ChaosFault, plan: ChaosPlan) -> str:
 
 
 def _write_report(outcome: ChaosOutcome, folder: Path) -> None:
-    write_private(folder / "report.json", json.dumps(summary(outcome), indent=1) + "\n")
+    write_private(folder / "report.json", json.dumps(outcome_as_json(outcome), indent=1) + "\n")
     write_private(folder / "report.html", page(outcome))

@@ -19,8 +19,8 @@ import trio
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
 from shardkv.tools.chaos.places import Place
-from shardkv.tools.chaos.system import Member, ServerProcess, System, call
-from shardkv.tools.cluster.processes import ProcessError, connection_owner, free_ports, session_pids
+from shardkv.tools.chaos.system import Member, ServerProcess, System, call_user_function
+from shardkv.tools.cluster.processes import ProcessError, connection_owner_pid, free_ports, session_pids
 from shardkv.tools.proxy import Proxy, open_proxy
 
 FIRST_READY_LIMIT_S = 60.0
@@ -83,10 +83,10 @@ def _member_that_opened_connection(members: Sequence[Member], connection: trio.s
         return CLIENT_HOST
     ports = connection.getpeername()[1], connection.getsockname()[1]
     running = {pid: member.name for member in members if (pid := member.process.pid()) is not None}
-    owner = connection_owner(*ports, [os.getpid(), *running])
+    owner = connection_owner_pid(*ports, [os.getpid(), *running])
     if owner is None:  # perhaps a child of a member
         running = {pid: name for leader, name in running.items() for pid in session_pids(leader)}
-        owner = connection_owner(*ports, running)
+        owner = connection_owner_pid(*ports, running)
     return CLIENT_HOST if owner is None else running.get(owner, CLIENT_HOST)
 
 
@@ -179,7 +179,7 @@ class SystemClient:
         with trio.fail_after(CLIENT_CALL_TIMEOUT_S):
             if client is None:
                 client = await self._connect()
-            result = await call(getattr(client, method), *args)
+            result = await call_user_function(getattr(client, method), *args)
         self._client = client
         return result
 
@@ -189,6 +189,6 @@ class SystemClient:
         self._member = self._members[place].name
         self._back_at = trio.current_time() + FALLBACK_MEMBER_USE_S if place else inf
         try:
-            return await call(self.system.client, self._members[place])
+            return await call_user_function(self.system.client, self._members[place])
         except Exception as error:  # tidy: whatever it raises, nothing was written
             raise Unavailable(f"no connection: {error!r}") from error

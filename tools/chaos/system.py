@@ -226,7 +226,7 @@ class System:
 _user_call_limiter = trio.CapacityLimiter(inf)  # a call that hangs must not keep others waiting
 
 
-async def call(function: Callable[..., Any], *args: Any) -> Any:
+async def call_user_function(function: Callable[..., Any], *args: Any) -> Any:
     """Call a user's `function` with `args`, and return its result. A function that is not async runs in a thread, which
     is abandoned if the call is cancelled."""
     if iscoroutinefunction(function):

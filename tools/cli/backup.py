@@ -22,8 +22,8 @@ from shardkv.tools.cli.common import (
     print_progress,
     refuse_copied_folder,
     resolve_addresses_and_token,
-    run,
-    with_cluster,
+    run_async_or_fail,
+    run_with_cluster,
 )
 from shardkv.tools.cli.data import has_embedded_store
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
@@ -32,7 +32,7 @@ from shardkv.tools.cluster.fork_server import preload_peer_modules
 from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
-    from shardkv.tools.backup.file import Progress, Totals
+    from shardkv.tools.backup.file import ByteProgressCallback, Totals
     from shardkv.tools.backup.spool import BackupSortedByShard
     from shardkv.tools.backup.target import BackupTarget
     from shardkv.tools.cluster.files.settings import Manifest
@@ -60,7 +60,7 @@ DIRECTORY_PARAM_TYPE = click.Path(path_type=Path, file_okay=False)
 
 
 @contextmanager
-def open_progress_line() -> Iterator[Progress]:
+def open_progress_line() -> Iterator[ByteProgressCallback]:
     """Yield a callback `(step, bytes)` that shows the current step and its total bytes in one line on standard error,
     if that is a terminal. The line is erased at the end."""
     done: dict[str, int] = {}
@@ -167,24 +167,24 @@ def backup(
     with open_progress_line() as progress:
         # --at needs the peers' logs, so even without --from it reads directories.
         if disks or at is not None:
-            _refuse_other_sources(disks, connect)
+            _refuse_conflicting_sources(disks, connect)
             totals, warnings = _back_up_disks(disks or (folder,), target, at, without, progress)
         elif in_folder:
-            totals = _back_up_folder(folder, target, progress)
+            totals = _back_up_embedded_store(folder, target, progress)
         elif store is None:
             known = resolve_addresses_and_token(folder, connect)
-            totals = with_cluster(known, lambda cluster: back_up(cluster, target, deadline, progress, without))
+            totals = run_with_cluster(known, lambda cluster: back_up(cluster, target, deadline, progress, without))
         # Only the command line can contradict --folder, which overrides defaults and the environment.
         elif others := _given_options("folder", "connect"):
             fail(f"--folder and {others[0]}: give only one of them", EXIT_USAGE)
         else:
-            totals = _back_up_folder(store, target, progress)
+            totals = _back_up_embedded_store(store, target, progress)
     _print_summary(file, totals, as_json)
     for line in warnings:
         warn(line)
 
 
-def _refuse_other_sources(disks: tuple[Path, ...], connect: str | None) -> None:
+def _refuse_conflicting_sources(disks: tuple[Path, ...], connect: str | None) -> None:
     """Fail if a backup from peers' directories is also given another source."""
     if disks:
         if others := _given_options("store", "connect", "folder"):
@@ -209,7 +209,11 @@ def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
 
 
 def _back_up_disks(
-    disks: tuple[Path, ...], file: BackupTarget, at: str | None, without: tuple[int, ...], progress: Progress
+    disks: tuple[Path, ...],
+    file: BackupTarget,
+    at: str | None,
+    without: tuple[int, ...],
+    progress: ByteProgressCallback,
 ) -> tuple[Totals, list[str]]:
     from shardkv.tools.cli.inspect.time_options import resolve_time_option
     from shardkv.tools.recovery.disk_backup import back_up_disks
@@ -218,7 +222,7 @@ def _back_up_disks(
     return back_up_disks(disks, file, at_ms, without, progress)
 
 
-def _back_up_folder(folder: Path, file: BackupTarget, progress: Progress) -> Totals:
+def _back_up_embedded_store(folder: Path, file: BackupTarget, progress: ByteProgressCallback) -> Totals:
     from shardkv.tools.backup.folder import back_up_folder
 
     return back_up_folder(folder, file, progress)
@@ -293,7 +297,7 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
         elif others := _given_options("folder", "tokens", *CLUSTER_SIZE_OPTIONS):
             fail(f"{others[0]} is for a cluster, and --folder makes none", EXIT_USAGE)
         else:
-            keys, floor = _restore_into_folder(file, store, above, progress)
+            keys, floor = _restore_into_embedded_store(file, store, above, progress)
             access = []
     if as_json:
         print_json(
@@ -305,14 +309,14 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
         click.echo(
             f"{store or folder}: restored from {format_totals(keys.totals)}{expired}; new versions are above {floor}"
         )
-    _warn_of_clock(keys.totals.header.began_ms)
+    _warn_if_clock_behind_backup(keys.totals.header.began_ms)
     if floor >= 1 << 53:
         warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
     for line in access:
         warn(add_dir_to_suggested_commands(line))
 
 
-def _warn_of_clock(began_ms: int) -> None:
+def _warn_if_clock_behind_backup(began_ms: int) -> None:
     from shardkv.peer.replica import wall_ms
 
     if (behind_ms := began_ms - wall_ms()) > MAX_CLOCK_BEHIND_BACKUP_MS:
@@ -322,7 +326,7 @@ def _warn_of_clock(began_ms: int) -> None:
         )
 
 
-def _read_backup(file: Path, shards: int | None, progress: Progress) -> BackupSortedByShard:
+def _read_backup(file: Path, shards: int | None, progress: ByteProgressCallback) -> BackupSortedByShard:
     """Read and verify the backup `file`, and return its keys in a `BackupSortedByShard` with `shards` shards. Fail if
     the file is missing or invalid.
 
@@ -352,12 +356,14 @@ def _read_backup(file: Path, shards: int | None, progress: Progress) -> BackupSo
         fail(f"{file}: there is no such file", EXIT_USAGE)
 
 
-def _restore_into_folder(file: Path, store: Path, above: int, progress: Progress) -> tuple[BackupSortedByShard, int]:
+def _restore_into_embedded_store(
+    file: Path, store: Path, above: int, progress: ByteProgressCallback
+) -> tuple[BackupSortedByShard, int]:
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.backup.floor import version_floor_for_restore
-    from shardkv.tools.backup.folder import must_be_empty, restore_folder
+    from shardkv.tools.backup.folder import require_empty_folder, restore_folder
 
-    must_be_empty(store)
+    require_empty_folder(store)
     with closing(_read_backup(file, 1, progress)) as keys:
         floor = version_floor_for_restore(keys.totals.header.num, keys.totals.changes, wall_ms(), above)
         restore_folder(keys, store, floor, progress)
@@ -365,7 +371,7 @@ def _restore_into_folder(file: Path, store: Path, above: int, progress: Progress
 
 
 def _restore_into_cluster(
-    file: Path, folder: Path, above: int, options: dict[str, Any], progress: Progress
+    file: Path, folder: Path, above: int, options: dict[str, Any], progress: ByteProgressCallback
 ) -> tuple[BackupSortedByShard, int, list[str]]:
     """Restore the backup `file` into the cluster in `folder`, which is created if there is none.
 
@@ -393,13 +399,13 @@ def _restore_into_cluster(
             keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress
         )
         if manifest is not None and not manifest.local:
-            run(lambda: restore_into_running_cluster(cluster, source, deadline_s))
+            run_async_or_fail(lambda: restore_into_running_cluster(cluster, source, deadline_s))
         else:
             sizes = (
                 size or usual for size, usual in zip(keys.totals.header.shape, DEFAULT_CLUSTER_SIZES, strict=False)
             )
             sizes_by_option = dict(zip(CLUSTER_SIZE_OPTIONS, sizes, strict=False)) | sizes_by_option
-            report = run(lambda: cluster.up(Layout(**sizes_by_option, shards=keys.shards, source=source)))
+            report = run_async_or_fail(lambda: cluster.up(Layout(**sizes_by_option, shards=keys.shards, source=source)))
             for text in report.troubles.values():
                 warn(text)
     left_out = len(keys.totals.header.tokens) - len(source.grants)

@@ -22,7 +22,7 @@ from shardkv.tools.cli.common import (
     print_json,
     print_progress,
     print_table,
-    run,
+    run_async_or_fail,
 )
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 
@@ -82,7 +82,7 @@ def run_in_temp_folder(parent: Path | None, work: Callable[[Path], Awaitable[Rep
     interrupt_on_sigterm()
     folder = Path(tempfile.mkdtemp(prefix="shardkv-bench-", dir=parent))
     try:
-        return run(lambda: work(folder))
+        return run_async_or_fail(lambda: work(folder))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -91,11 +91,11 @@ def print_report(report: Report, output: OutputOptions, grids: Sequence[Grid], c
     """Print `report` as JSON, or as the tables `grids` below a line about the machine and a line about its disk. Write
     `charts` to the picture file, if one was asked for."""
     if output.picture is not None:
-        from shardkv.tools.bench.page import page
-        from shardkv.tools.common.page import svg
+        from shardkv.tools.bench.page import render_report_page
+        from shardkv.tools.common.page import render_svg
 
         as_page = output.picture.suffix in (".html", ".htm")
-        text = page(report, grids, charts) if as_page else svg(charts)
+        text = render_report_page(report, grids, charts) if as_page else render_svg(charts)
         with one_line_errors():
             output.picture.write_text(text, encoding="utf-8")
     if output.as_json:
@@ -202,7 +202,7 @@ def kv(
     """
     from dataclasses import replace
 
-    from shardkv.tools.bench.kv import kv_charts, kv_grids, run_kv
+    from shardkv.tools.bench.kv import kv_charts, kv_tables, run_kv_benchmark
 
     if any(not 1 <= count <= 4096 for count in clients) or any(not 1 <= count <= 8 for count in groups):
         fail("1 to 4096 clients and 1 to 8 groups", EXIT_USAGE)
@@ -232,9 +232,9 @@ def kv(
             (etcd if against == "etcd" else redis).need_programs()
         another = etcd.etcd_system if against == "etcd" else redis.redis_system
     report = run_in_temp_folder(
-        parent, lambda folder: run_kv(folder, plan, print_progress, generators=generators, another=another)
+        parent, lambda folder: run_kv_benchmark(folder, plan, print_progress, generators=generators, another=another)
     )
-    print_report(report, OutputOptions(as_json, markdown, picture), kv_grids(report), kv_charts(report))
+    print_report(report, OutputOptions(as_json, markdown, picture), kv_tables(report), kv_charts(report))
 
 
 @bench.command()
@@ -276,7 +276,9 @@ def controllers(
     plan = bench_controllers.filter_plan(plans[form], networks, down, rounds)
     if not plan.cases:
         fail("this form has no such cases", EXIT_USAGE)
-    report = run_in_temp_folder(parent, lambda folder: bench_controllers.run_controllers(folder, plan, print_progress))
+    report = run_in_temp_folder(
+        parent, lambda folder: bench_controllers.run_controllers_benchmark(folder, plan, print_progress)
+    )
     print_report(
         report, OutputOptions(as_json, markdown, picture), controllers_tables(report), controllers_charts(report)
     )
@@ -314,15 +316,17 @@ def recovery(
     from dataclasses import replace
 
     from shardkv.tools.bench import recovery as bench_recovery
-    from shardkv.tools.bench.recovery import recovery_charts, recovery_grids
+    from shardkv.tools.bench.recovery import recovery_charts, recovery_tables
 
     plan = {"quick": bench_recovery.QUICK_PLAN, "full": bench_recovery.FULL_PLAN, None: bench_recovery.STANDARD_PLAN}[
         form
     ]
     require_ascending_key_counts(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys, trials=trials or plan.trials)
-    report = run_in_temp_folder(parent, lambda folder: bench_recovery.run_recovery(folder, plan, print_progress))
-    print_report(report, OutputOptions(as_json, markdown, picture), recovery_grids(report), recovery_charts(report))
+    report = run_in_temp_folder(
+        parent, lambda folder: bench_recovery.run_recovery_benchmark(folder, plan, print_progress)
+    )
+    print_report(report, OutputOptions(as_json, markdown, picture), recovery_tables(report), recovery_charts(report))
 
 
 @bench.command()
@@ -347,13 +351,13 @@ def scale(
     from dataclasses import replace
 
     from shardkv.tools.bench import scale as bench_scale
-    from shardkv.tools.bench.scale import scale_charts, scale_grids
+    from shardkv.tools.bench.scale import scale_charts, scale_tables
 
     plan = {"quick": bench_scale.QUICK_PLAN, "full": bench_scale.FULL_PLAN, None: bench_scale.STANDARD_PLAN}[form]
     require_ascending_key_counts(keys)
     plan = replace(plan, parts=parts or plan.parts, keys=keys or plan.keys)
     report = run_in_temp_folder(parent, lambda folder: bench_scale.run_scale(folder, plan, print_progress))
-    print_report(report, OutputOptions(as_json, markdown, picture), scale_grids(report), scale_charts(report))
+    print_report(report, OutputOptions(as_json, markdown, picture), scale_tables(report), scale_charts(report))
 
 
 def require_ascending_key_counts(keys: tuple[int, ...]) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 PROGRESS_BAR_WIDTH = 20
 
 
-def shard_lines(status: dict[str, Any]) -> list[str]:
+def moving_shard_lines(status: dict[str, Any]) -> list[str]:
     """Return a line for each moving shard in `status`, with its phase, the bytes copied, and the step that it is
     waiting for. Controllers before 0.7.0 report only the steps."""
     parts: dict[int, list[str]] = {}

@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, print_progress, print_table, run
+from shardkv.tools.cli.common import (
+    interrupt_on_sigterm,
+    json_option,
+    print_json,
+    print_progress,
+    print_table,
+    run_async_or_fail,
+)
 from shardkv.tools.common.failure import EXIT_USAGE, fail
 from shardkv.user_files import open_private, write_private
 
@@ -179,7 +186,7 @@ def _run_plan(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
                 nursery.cancel_scope.cancel()
             return outcome
 
-        outcome = run(work)
+        outcome = run_async_or_fail(work)
     if workload.verdict is not None and workload.verdict.failed:
         write_private(folder / "history.html", render_history(workload.history(), workload.verdict))
     return outcome
@@ -216,9 +223,9 @@ class _StatusLine:
 
 
 def _print_outcome(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
-    from shardkv.tools.chaos.outcome import format_debug_hints, summary
+    from shardkv.tools.chaos.outcome import format_debug_hints, outcome_as_json
 
-    found: dict[str, Any] = {**summary(outcome), "report": str(folder)}
+    found: dict[str, Any] = {**outcome_as_json(outcome), "report": str(folder)}
     if as_json:
         print_json(found)
         return

@@ -21,7 +21,7 @@ from shardkv.tools.cli.common import (
     print_json,
     print_progress,
     refuse_copied_folder,
-    run,
+    run_async_or_fail,
 )
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.cli.serve import checked_addresses, setting_options
@@ -38,7 +38,7 @@ def _local_cluster(folder: Path) -> Any:
 
 def _run_on_cluster(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
     refuse_copied_folder(folder)
-    return run(lambda: work(_local_cluster(folder)))
+    return run_async_or_fail(lambda: work(_local_cluster(folder)))
 
 
 @click.command()
@@ -92,7 +92,7 @@ def up(
     from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
 
     with one_line_errors():
-        settings |= _checked_existing_tuning(folder)
+        settings |= _check_options_and_read_tuning(folder)
         _warn_of_odd_options(folder, redis, settings["shards"], source)
 
     async def work(cluster: Any) -> None:
@@ -143,12 +143,12 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
 
 def _warn_of_odd_options(folder: Path, redis: int, shards: int, source: Path | None) -> None:
     """Warn about options of `up` that may not do what the user intends, before anything is created."""
-    from shardkv.tools.cluster.files.claim import non_cluster_file_names, refuse_other_data
+    from shardkv.tools.cluster.files.claim import non_cluster_file_names, refuse_store_or_peer_directory
     from shardkv.tools.cluster.files.settings import read_manifest
 
     manifest = read_manifest(folder)
     if manifest is None:
-        refuse_other_data(folder)
+        refuse_store_or_peer_directory(folder)
         if others := non_cluster_file_names(folder):
             warn(
                 f"{folder} has other files, such as {others[0]!r:.60}: they stay, and the cluster's are put beside them"
@@ -180,10 +180,10 @@ def _open_store_to_start_from(source: Path | None, folder: Path, shards: int) ->
     if source.is_file():
         fail(f"--from takes a folder, and {source} is a file: for a backup, use `shardkv restore`", EXIT_USAGE)
     from shardkv.tools.cluster.files.settings import read_manifest
-    from shardkv.tools.cluster.procedures.folder_source import open_source
+    from shardkv.tools.cluster.procedures.folder_source import open_embedded_key_source
 
     manifest = read_manifest(folder)
-    return open_source(source, shards if manifest is None else manifest.shards, folder)
+    return open_embedded_key_source(source, shards if manifest is None else manifest.shards, folder)
 
 
 async def _stop_on_interrupt(cluster: Any) -> None:
@@ -203,7 +203,7 @@ def _is_option_given(option: str) -> bool:
     return source is not None and source is not click.core.ParameterSource.DEFAULT
 
 
-def _checked_existing_tuning(folder: Path) -> dict[str, Any]:
+def _check_options_and_read_tuning(folder: Path) -> dict[str, Any]:
     """Return the `TUNING_SETTINGS` settings of the existing cluster in `folder`, or {} if there is no cluster.
 
     Fail if an option on the command line contradicts that cluster, because `up` does not change an existing cluster's
@@ -238,11 +238,11 @@ def down(folder: Path, as_json: bool) -> None:
     Example: shardkv down
     --json: ended [name].
     """
-    from shardkv.store.semaphores import remove_all_unused
+    from shardkv.store.semaphores import remove_all_unused_semaphores
 
-    remove_all_unused()  # first, because the cluster may have been deleted
+    remove_all_unused_semaphores()  # first, because the cluster may have been deleted
     # Also in a copy: it stops only the peers that run from this directory.
-    names = run(lambda: _local_cluster(folder).down())
+    names = run_async_or_fail(lambda: _local_cluster(folder).down())
     print_json({"ended": names}) if as_json else click.echo(f"{len(names)} peers ended")
 
 
@@ -255,7 +255,7 @@ def peer() -> None:
     """
 
 
-async def _stop(cluster: Any, name: str) -> None:
+async def _stop_peer(cluster: Any, name: str) -> None:
     """Stop a peer, and warn once if its group cannot serve without it."""
     from shardkv.tools.cluster.procedures.members import quorum_warning_for_stop
 
@@ -276,7 +276,7 @@ def _define_peer_command(name: str, text: str, example: str) -> None:
     def command(peer_name: str, folder: Path, as_json: bool) -> None:
         async def work(cluster: Any) -> None:
             if name == "stop":
-                await _stop(cluster, peer_name)
+                await _stop_peer(cluster, peer_name)
             elif (done := getattr(cluster, name)(peer_name)) is not None:
                 await done
 

@@ -123,7 +123,7 @@ def _error_text(error: BaseException) -> str:
     return "there is not enough memory" if isinstance(error, MemoryError) else str(error)
 
 
-def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
+def run_async_or_fail(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
     """Run `work` in a Trio event loop, and return its result. Expected errors become a `Failure`, which ends the
     command.
 
@@ -138,12 +138,12 @@ def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
 
 
 def refuse_copied_folder(folder: Path, *, only_calls: bool = False) -> None:
-    """Fail if the cluster in `folder` is running from another copy of that directory. See `refuse_copy`, which also
-    explains `only_calls`."""
-    from shardkv.tools.cluster.copied_directory import refuse_copy
+    """Fail if the cluster in `folder` is running from another copy of that directory. See `refuse_copied_directory`,
+    which also explains `only_calls`."""
+    from shardkv.tools.cluster.copied_directory import refuse_copied_directory
     from shardkv.tools.cluster.local import LocalCluster
 
-    run(lambda: refuse_copy(LocalCluster(folder), only_calls=only_calls))
+    run_async_or_fail(lambda: refuse_copied_directory(LocalCluster(folder), only_calls=only_calls))
 
 
 def import_object(option: str, name: str) -> Any:
@@ -280,7 +280,7 @@ def location_options(command: F) -> F:
     return dir_option(command)
 
 
-def _token(folder: Path | None) -> Token | None:
+def _find_token_or_fail(folder: Path | None) -> Token | None:
     from shardkv.client.api import find_token
 
     try:
@@ -310,14 +310,14 @@ def resolve_addresses_and_token(folder: Path | None, connect: str | None) -> Kno
     """
     from dataclasses import replace
 
-    from shardkv.raftlog.net.address import address_list
+    from shardkv.raftlog.net.address import parse_address_list
     from shardkv.tools.cluster.files.manifest import need_manifest
     from shardkv.tools.cluster.processes import is_locked
     from shardkv.tools.cluster.remote.known_peers import KnownPeers
 
     if connect is not None:
         try:
-            return KnownPeers(address_list(connect), token=_token(folder))
+            return KnownPeers(parse_address_list(connect), token=_find_token_or_fail(folder))
         except ValueError as error:
             fail(f"--connect: {error}", EXIT_USAGE)
     assert folder is not None
@@ -325,15 +325,15 @@ def resolve_addresses_and_token(folder: Path | None, connect: str | None) -> Kno
         if not (folder / MANIFEST_FILE).exists() and (folder / "state").is_dir():
             os.scandir(folder / "state").close()  # another user's store looks empty: say whose it is
         manifest = need_manifest(folder)
-        known = replace(KnownPeers.of(manifest), token=_token(folder))
+        known = replace(KnownPeers.of(manifest), token=_find_token_or_fail(folder))
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
-            if why := with_cluster(known, lambda cluster: _why_no_peer_answers(cluster, manifest.source)):
+            if why := run_with_cluster(known, lambda cluster: _why_no_peer_answers(cluster, manifest.source)):
                 fail(f"{folder}: {why}", EXIT_UNREACHABLE)
             refuse_copied_folder(folder, only_calls=True)
     return known
 
 
-def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]], *, blocks: bool = True) -> T:
+def run_with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]], *, blocks: bool = True) -> T:
     """Connect to the cluster `known`, run `work` on it in an event loop, and return its result. See `run` for errors
     and `blocks`."""
     from shardkv.tools.cluster.remote.running import open_cluster
@@ -342,7 +342,7 @@ def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T
         async with open_cluster(known) as cluster:
             return await work(cluster)
 
-    return run(opened, blocks=blocks)
+    return run_async_or_fail(opened, blocks=blocks)
 
 
 # --- output ----------------------------------------------------------------------------------------------------------
@@ -360,7 +360,7 @@ def print_progress(line: str) -> None:
 
 
 @contextmanager
-def status_line(*, enabled: bool = True) -> Iterator[Callable[[str], None]]:
+def open_status_line(*, enabled: bool = True) -> Iterator[Callable[[str], None]]:
     """Yield a function that shows a text in one continually overwritten line on standard error, if that is a terminal.
     The line is erased at the end."""
 
@@ -385,7 +385,7 @@ def confirm(question: str, *, yes: bool) -> None:
             fail("nothing was changed: answer yes, or use --yes", EXIT_USAGE)
 
 
-def printable(data: bytes) -> str:
+def printable_text(data: bytes) -> str:
     """Return `data` as one line of text without tabs. Unprintable bytes and backslashes are shown as hex escapes."""
     text = data.decode(errors="surrogateescape")
     if text.isprintable() and "\\" not in text:
@@ -403,7 +403,7 @@ def argument_bytes(text: str) -> bytes:
     return os.fsencode(text)
 
 
-def key_of(text: str) -> str | bytes:
+def key_from_argument(text: str) -> str | bytes:
     """Convert the command-line argument `text` to a key. It stays a `str` if it is printable, so that messages show it
     as text, and otherwise becomes bytes."""
     exempt_key_from_redaction(text)

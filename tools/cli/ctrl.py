@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.shell import command
-from shardkv.tools.cli.change_progress import progress_bar, shard_lines
+from shardkv.tools.cli.change_progress import moving_shard_lines, progress_bar
 from shardkv.tools.cli.common import (
     FullHelpGroup,
     client_options,
     one_line_errors,
     print_json,
     resolve_addresses_and_token,
-    run,
-    with_cluster,
+    run_async_or_fail,
+    run_with_cluster,
 )
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.cli.rebuild import rebuild, renew
@@ -29,7 +29,7 @@ from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, fail,
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
     from shardkv.ctrler.api import ControllerClient, PastConfig, Repair
-    from shardkv.ctrler.request_types import Addresses
+    from shardkv.ctrler.request_types import PeerAddressesByGid
     from shardkv.tools.cluster.remote.changes import Goal
 
 
@@ -47,7 +47,7 @@ PROGRESS_REFRESH_S = 0.5
 def ask_controllers(folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
     """Connect to the controllers of the cluster that `folder` or `connect` names, and return the result of
     `work(client)`."""
-    return with_cluster(
+    return run_with_cluster(
         resolve_addresses_and_token(folder, connect), lambda cluster: work(cluster.controllers), blocks=False
     )
 
@@ -76,12 +76,12 @@ def query(num: int | None, folder: Path, connect: str | None, deadline: float | 
     --json: num, shards [gid per shard], groups {gid: [server]}, next (number or null), addresses {gid: [address]}.
     """
 
-    async def work(client: ControllerClient) -> tuple[Routing, Addresses]:
-        from shardkv.ctrler.api import overview
+    async def work(client: ControllerClient) -> tuple[Routing, PeerAddressesByGid]:
+        from shardkv.ctrler.api import fetch_overview
 
         limit = deadline or QUERY_DEADLINE_S
         routing = await client.routing(num, deadline_s=limit)
-        return routing, (await overview(client, limit)).peers if num is None else {}
+        return routing, (await fetch_overview(client, limit)).peers if num is None else {}
 
     routing, peers = ask_controllers(folder, connect, work)
     config = routing.current
@@ -111,7 +111,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
     moved [shards, bytes], fallbacks (to a frozen copy, since this controller started),
     recoveries [[[request, lost gids, target gids, [[digest, name] of each copy], empty], num, done]].
     """
-    from shardkv.ctrler.api import recoveries_in
+    from shardkv.ctrler.api import recoveries_in_status
 
     limit = deadline or QUERY_DEADLINE_S
 
@@ -128,7 +128,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
         click.echo(f"configuration {found['current']}, {what}")
     else:
         click.echo(f"configuration {found['current']}, no change runs")
-    for line in shard_lines(found):
+    for line in moving_shard_lines(found):
         click.echo(line)
     if found.get("fallbacks"):
         click.echo(
@@ -138,7 +138,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
         click.echo(f"  trouble: {add_dir_to_suggested_commands(found['trouble'])}")
     for request in found["waiting"]:
         click.echo(f"  request {request.hex()} waits")
-    for asked, _, done in recoveries_in(found):
+    for asked, _, done in recoveries_in_status(found):
         click.echo(f"  request {asked.id.hex()} is {'done' if done else 'unfinished'}: {asked}")
     for gid, count in found["left"].items():
         hint = "" if int(gid) in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
@@ -166,10 +166,10 @@ def history(
     """
 
     async def work(client: ControllerClient) -> tuple[list[PastConfig], dict[int, Repair]]:
-        from shardkv.ctrler.api import repairs
+        from shardkv.ctrler.api import fetch_repairs
 
         pasts = await client.history(first, last, deadline_s=deadline or QUERY_DEADLINE_S)
-        return pasts, {one.num: one for one in (await repairs(client, deadline or QUERY_DEADLINE_S))[0]}
+        return pasts, {one.num: one for one in (await fetch_repairs(client, deadline or QUERY_DEADLINE_S))[0]}
 
     pasts, made = ask_controllers(folder, connect, work)
     for past in pasts:
@@ -277,26 +277,26 @@ def join(
     """
     from shardkv.tools.cluster.remote.changes import join_goal
 
-    known, limit = _checked_addresses(addresses) or _known_addresses(folder, gid), deadline or CHANGE_DEADLINE_S
+    known, limit = _checked_addresses(addresses) or _group_addresses_or_fail(folder, gid), deadline or CHANGE_DEADLINE_S
     if connect is None and not ask_controllers(folder, None, lambda client: client.query(deadline_s=limit)).num:
         from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_ever_configured
 
-        run(lambda: refuse_if_ever_configured(folder, gid))
+        run_async_or_fail(lambda: refuse_if_ever_configured(folder, gid))
     _run_change(lambda client: join_goal(client, gid, known), folder, connect, deadline, as_json)
 
 
 def _checked_addresses(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    from shardkv.raftlog.net.address import address_list
+    from shardkv.raftlog.net.address import parse_address_list
 
     try:
-        return address_list(addresses) if addresses else ()
+        return parse_address_list(addresses) if addresses else ()
     except ValueError as error:
         fail(f"--address: {error}", EXIT_USAGE)
 
 
-def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
+def _group_addresses_or_fail(folder: Path, gid: int) -> tuple[str, ...]:
     from shardkv.tools.cluster.files.settings import need_manifest
-    from shardkv.tools.cluster.remote.refresh import current_addresses
+    from shardkv.tools.cluster.remote.refresh import fetch_group_addresses
 
     with one_line_errors():
         manifest = need_manifest(folder)
@@ -309,7 +309,7 @@ def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
         )
     if gid not in groups:
         fail(f"cluster.toml has no group {gid}: if its peers run, use --address; `{add}` makes a new one", EXIT_USAGE)
-    return groups[gid].addresses if manifest.local else run(lambda: current_addresses(manifest, gid))
+    return groups[gid].addresses if manifest.local else run_async_or_fail(lambda: fetch_group_addresses(manifest, gid))
 
 
 @ctrl.command()

@@ -17,14 +17,14 @@ from shardkv.tools.cli.common import (
     client_options,
     confirm,
     json_option,
-    key_of,
+    key_from_argument,
     location_options,
+    open_status_line,
     print_json,
     print_progress,
-    printable,
+    printable_text,
     resolve_addresses_and_token,
-    run,
-    status_line,
+    run_async_or_fail,
 )
 from shardkv.tools.cli.streams import OutputLost, hide_token
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_UNREACHABLE, EXIT_USAGE, Failure, fail, warn
@@ -53,7 +53,9 @@ def has_embedded_store(folder: Path) -> bool:
     return any((folder / "state").glob("*.mdb"))
 
 
-def with_client(folder: Path, connect: str | None, deadline: float | None, work: Callable[[Client], Awaitable[T]]) -> T:
+def run_with_client(
+    folder: Path, connect: str | None, deadline: float | None, work: Callable[[Client], Awaitable[T]]
+) -> T:
     """Run `work` with a `Client`, and return its result. The client opens the embedded store in `folder` if there is
     one and `connect` is None, and otherwise connects to the cluster."""
     if connect is None and has_embedded_store(folder):
@@ -67,7 +69,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
             async with shardkv.open(folder, deadline_s=deadline or DEFAULT_DEADLINE_S, shared=shared) as kv:
                 return await work(kv)
 
-        return run(here, blocks=False)
+        return run_async_or_fail(here, blocks=False)
     known = resolve_addresses_and_token(folder, connect)
 
     async def go() -> T:
@@ -80,17 +82,19 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
         async with shardkv.connect(known.contacts, **options) as kv:
             return await work(kv)
 
-    return run(go, blocks=False)
+    return run_async_or_fail(go, blocks=False)
 
 
-def _json_fields(name: str, data: bytes) -> dict[str, str]:
-    from shardkv.tools.common.json_rows import text_fields  # a plain `get` or `put` starts without it
+def _bytes_as_json_fields(name: str, data: bytes) -> dict[str, str]:
+    from shardkv.tools.common.json_rows import text_or_base64_field  # a plain `get` or `put` starts without it
 
-    return text_fields(name, data)
+    return text_or_base64_field(name, data)
 
 
 def _report_key_write(as_json: bool, key: str, fields: dict[str, int], text: str) -> None:
-    print_write_result(as_json, {**_json_fields("key", argument_bytes(key)), **fields} if as_json else {}, text)
+    print_write_result(
+        as_json, {**_bytes_as_json_fields("key", argument_bytes(key)), **fields} if as_json else {}, text
+    )
 
 
 def wall_ms() -> int:
@@ -105,7 +109,7 @@ def print_row(row: Row, as_json: bool) -> None:
 
         print_json(json_row(*row, getattr(row, "expires_ms", None)))
     else:
-        click.echo(f"{printable(row.key)}\t{row.version}\t{printable(row.value)}")
+        click.echo(f"{printable_text(row.key)}\t{row.version}\t{printable_text(row.value)}")
 
 
 def print_write_result(as_json: bool, fields: dict[str, Any], text: str) -> None:
@@ -145,9 +149,15 @@ def get(key: str, folder: Path, connect: str | None, deadline: float | None, as_
 
     JSON keys: key, value, version. If one is not UTF-8, it is key_base64 or value_base64. Exit code 1: no such key.
     """
-    value, version = with_client(folder, connect, deadline, lambda kv: kv.get(key_of(key)))
+    value, version = run_with_client(folder, connect, deadline, lambda kv: kv.get(key_from_argument(key)))
     if as_json:
-        print_json({**_json_fields("key", argument_bytes(key)), **_json_fields("value", value), "version": version})
+        print_json(
+            {
+                **_bytes_as_json_fields("key", argument_bytes(key)),
+                **_bytes_as_json_fields("value", value),
+                "version": version,
+            }
+        )
         return
     click.echo(value, nl=sys.stdout.isatty())
 
@@ -184,7 +194,7 @@ def put(
     except TypeError:
         fail(f"--ttl {ttl:g}: this is too long", EXIT_USAGE)
     data = _value_from_input() if value == "-" else argument_bytes(value)
-    new = with_client(folder, connect, deadline, lambda kv: kv.put(key_of(key), data, version, ttl=ttl))
+    new = run_with_client(folder, connect, deadline, lambda kv: kv.put(key_from_argument(key), data, version, ttl=ttl))
     _report_key_write(as_json, key, {"version": new}, f"version {new}")
 
 
@@ -201,7 +211,7 @@ def add(key: str, amount: int, folder: Path, connect: str | None, deadline: floa
 
     JSON keys: key, value. Exit codes: 2 the value is not a number, 4 it may have been added.
     """
-    new = with_client(folder, connect, deadline, lambda kv: kv.add(key_of(key), amount))
+    new = run_with_client(folder, connect, deadline, lambda kv: kv.add(key_from_argument(key), amount))
     _report_key_write(as_json, key, {"value": new}, str(new))
 
 
@@ -231,7 +241,7 @@ def delete(
     been deleted, or only a part of the prefix was.
     """
     if key is not None and prefix is None:
-        old = with_client(folder, connect, deadline, lambda kv: kv.delete(key_of(key), version))
+        old = run_with_client(folder, connect, deadline, lambda kv: kv.delete(key_from_argument(key), version))
         _report_key_write(as_json, key, {"version": old}, f"deleted version {old}")
     elif prefix is not None and key is None and version is None:
         confirm(f"The prefix is empty. Delete all keys in {connect or folder}?", yes=yes or prefix != "")
@@ -245,7 +255,7 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
     """Delete all keys that begin with `prefix`, in batches, and return how many were deleted. If it fails or is
     interrupted, the message gives the count so far."""
     from shardkv.client.many import write_many
-    from shardkv.tools.cli.undo_budget import UndoBudget
+    from shardkv.tools.cli.undo_budget import UndoBudgetWarner
     from shardkv.wire.protocol import DeleteStep
 
     deleted = unknown = 0
@@ -261,7 +271,7 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
         show(f"deleted {deleted:,} keys")
 
     async def work(kv: Client) -> None:
-        keys, budget = [], None if connect is None and has_embedded_store(folder) else UndoBudget(kv._router)
+        keys, budget = [], None if connect is None and has_embedded_store(folder) else UndoBudgetWarner(kv._router)
         async for row in kv.scan(prefix=prefix):
             if budget is not None:
                 await budget.count(row.key, row.value)
@@ -275,8 +285,8 @@ def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: f
         return f"{deleted:,} keys were deleted" + (f", and {unknown:,} more may have been" if unknown else "")
 
     try:
-        with status_line() as show:
-            with_client(folder, connect, deadline, work)
+        with open_status_line() as show:
+            run_with_client(folder, connect, deadline, work)
     except KeyboardInterrupt:
         raise KeyboardInterrupt(so_far()) from None
     except Failure as failure:
@@ -323,7 +333,7 @@ def scan(
         async for row in ExpiryScan(kv, rows, wall_ms) if as_json else rows:
             print_row(row, as_json)
 
-    with_client(folder, connect, deadline, work)
+    run_with_client(folder, connect, deadline, work)
 
 
 @click.command()
@@ -354,9 +364,9 @@ def watch(key: str | None, prefix: str | None, folder: Path, connect: str | None
             if reset:
                 print_json({"reset": True}) if as_json else warn("changes were missed: the current state follows")
             elif as_json:
-                shown = {"value": None} if value is None else _json_fields("value", value)
-                print_json({**_json_fields("key", found), "version": version, **shown})
+                shown = {"value": None} if value is None else _bytes_as_json_fields("value", value)
+                print_json({**_bytes_as_json_fields("key", found), "version": version, **shown})
             else:
-                click.echo(f"{printable(found)}\t{version}\t{printable(value or b'')}")
+                click.echo(f"{printable_text(found)}\t{version}\t{printable_text(value or b'')}")
 
-    with_client(folder, connect, None, work)
+    run_with_client(folder, connect, None, work)

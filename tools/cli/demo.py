@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.shell import command, wrap_paragraph
-from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, run
+from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, run_async_or_fail
 from shardkv.tools.cli.streams import OutputLost
 from shardkv.tools.common.failure import EXIT_NEGATIVE, fail
 
@@ -111,7 +111,9 @@ def _run_once(
     how: dict[str, Any] = {"peers": peers, "store": store, "down": down, "lease_reads": lease_reads, "tell": tell}
     try:
         # The copy of the killed peer's disk is for the command that `_print_result` suggests, which JSON lacks.
-        outcome = run(lambda: run_demo(folder / "cluster", copy_to=None if as_json else disk, kills=kills, **how))
+        outcome = run_async_or_fail(
+            lambda: run_demo(folder / "cluster", copy_to=None if as_json else disk, kills=kills, **how)
+        )
     except KeyboardInterrupt:  # the run has not failed, so there is nothing to look into
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)

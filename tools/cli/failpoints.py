@@ -8,7 +8,14 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import dir_option, json_option, print_json, print_table, refuse_copied_folder, run
+from shardkv.tools.cli.common import (
+    dir_option,
+    json_option,
+    print_json,
+    print_table,
+    refuse_copied_folder,
+    run_async_or_fail,
+)
 from shardkv.tools.legacy.names import translate_old_failpoint_setting
 
 
@@ -29,16 +36,16 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
     --json: one object per place: name what armed reached.
     """
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.remote.peer_calls import network
+    from shardkv.tools.cluster.remote.peer_calls import open_rpc_client
     from shardkv.tools.cluster.remote.peer_calls import set_and_list_failpoints as ask
 
     async def work() -> list[list[Any]]:
         cluster = LocalCluster(folder)
-        async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+        async with open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc:
             return await ask(rpc, cluster.address(peer), [translate_old_failpoint_setting(spec) for spec in specs])
 
     refuse_copied_folder(folder, only_calls=True)
-    rows = run(work)
+    rows = run_async_or_fail(work)
     if as_json:
         for name, what, armed, reached in rows:
             print_json({"name": name, "what": what, "armed": armed, "reached": reached})

@@ -67,7 +67,7 @@ OLD_POWERCUT_TARGETS = ("store", "peer")
 """The targets that the old `shardkv powercut` command could record."""
 
 
-class WithOldCommands(LazyGroup):
+class GroupWithOldCommands(LazyGroup):
     """A command group that also accepts the old commands `mutants`, `scenarios` and `powercut store|peer`. They test
     shardkv itself, so it runs their code from `tests/`."""
 

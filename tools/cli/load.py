@@ -22,18 +22,18 @@ from shardkv.tools.cli.common import (
     client_options,
     interrupt_on_sigterm,
     one_line_errors,
+    open_status_line,
     print_json,
-    printable,
-    status_line,
+    printable_text,
 )
-from shardkv.tools.cli.data import has_embedded_store, print_row, print_write_result, wall_ms, with_client
+from shardkv.tools.cli.data import has_embedded_store, print_row, print_write_result, run_with_client, wall_ms
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, Failure, fail, warn
 from shardkv.tools.loading.csv_rows import KeyValueColumnNames
-from shardkv.tools.loading.duplicates import check_file
+from shardkv.tools.loading.duplicates import validate_and_count_rows
 from shardkv.tools.loading.preview import Preview
 from shardkv.tools.loading.reader import read_batches
 from shardkv.tools.loading.rows import InputRow, InputWarnings
-from shardkv.tools.loading.writer import Counts, Writer
+from shardkv.tools.loading.writer import LoadRowCounts, Writer
 from shardkv.user_files import BadText
 
 
@@ -106,23 +106,23 @@ def load(
             one_line_errors(),
             _open_input(file) as stream,
             _print_notes_at_end(notes),
-            status_line(enabled=not dry_run) as show,
+            open_status_line(enabled=not dry_run) as show,
         ):
             read = partial(read_batches, stream, columns, quoting=options["quoting"], encoding=options["encoding"])
-            total = _check_and_count(stream, read, show) if stream.seekable() else None
+            total = _validate_and_count_rows(stream, read, show) if stream.seekable() else None
             if create and not has_embedded_store(folder):
                 with shardkv.open_sync(folder, shared=not why_not_shareable(folder / "state")) as new:
                     new.get(b"", None)  # the first call creates it
             batches = read(notes if total is None else InputWarnings())
-            with_client(
+            run_with_client(
                 folder, connect, options["deadline"], lambda kv: _write_batches(kv, batches, writer, total, show)
             )
     except KeyboardInterrupt:
-        raise KeyboardInterrupt(_partial_summary(Counts() if dry_run else counts)) from None
+        raise KeyboardInterrupt(_partial_summary(LoadRowCounts() if dry_run else counts)) from None
     except Failure as failure:
         if as_json and not dry_run:
             print_json(asdict(counts))
-        _fail(failure, file, Counts() if dry_run else counts)
+        _fail_with_partial_summary(failure, file, LoadRowCounts() if dry_run else counts)
     if dry_run:
         warn(f"dry run: {_summary(counts, 'would be written')}; {preview.summary()}")
     else:
@@ -132,7 +132,7 @@ def load(
 def _print_key_note(key: bytes, what: str) -> None:
     """Print the note `what` about `key` on standard error, because programs treat each line of standard output as a
     stored row."""
-    click.echo(f"{what}: {printable(key)}", err=True)
+    click.echo(f"{what}: {printable_text(key)}", err=True)
 
 
 def _open_input(file: str) -> AbstractContextManager[BinaryIO]:
@@ -153,7 +153,7 @@ def _print_notes_at_end(notes: InputWarnings) -> Iterator[None]:
             warn(text)
 
 
-def _check_and_count(
+def _validate_and_count_rows(
     stream: BinaryIO, read: Callable[[InputWarnings], Iterator[list[InputRow]]], show: Callable[[str], None]
 ) -> int:
     """Validate all rows of the seekable `stream`, print its warnings, rewind it, and return the number of rows."""
@@ -166,7 +166,7 @@ def _check_and_count(
             show(f"checking line {batch[-1][0]:,}")
             yield batch
 
-    total = check_file(from_start)
+    total = validate_and_count_rows(from_start)
     with _print_notes_at_end(notes):
         show("")
     stream.seek(start)
@@ -185,13 +185,13 @@ async def _write_batches(
         raise BadText(f"it changed during the load, from {total:,} to {done:,} rows")
 
 
-def _summary(counts: Counts, verb: str = "written") -> str:
+def _summary(counts: LoadRowCounts, verb: str = "written") -> str:
     skipped = {"existing": counts.existing, "expired": counts.expired, "lock-like": counts.locks}
     parts = ", ".join(f"{count:,} {what}" for what, count in skipped.items() if count)
     return f"{counts.written:,} row{'s' * (counts.written != 1)} {verb}" + (parts and f", skipped {parts}")
 
 
-def _partial_summary(counts: Counts) -> str:
+def _partial_summary(counts: LoadRowCounts) -> str:
     if not counts.written and not counts.unknown:
         return "nothing was written"
     unknown = f", and {counts.unknown:,} more may have been written" if counts.unknown else ""
@@ -199,7 +199,7 @@ def _partial_summary(counts: Counts) -> str:
     return f"{_summary(counts)}{unknown}{complete}"
 
 
-def _fail(failure: Failure, file: str, counts: Counts) -> None:
+def _fail_with_partial_summary(failure: Failure, file: str, counts: LoadRowCounts) -> None:
     if failure.__cause__ is not None and isinstance(flatten_exception_group(failure.__cause__)[0], BadText):
         fail(f"{'standard input' if file == '-' else file}: {failure.message}; {_partial_summary(counts)}", EXIT_USAGE)
     fail(

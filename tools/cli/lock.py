@@ -18,7 +18,7 @@ import trio
 
 from shardkv.errors import LockLost
 from shardkv.tools.cli.common import argument_bytes, json_option, location_options
-from shardkv.tools.cli.data import has_embedded_store, with_client
+from shardkv.tools.cli.data import has_embedded_store, run_with_client
 from shardkv.tools.cluster.processes import open_pidfd
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 
@@ -31,7 +31,7 @@ which tries once."""
 GRACE_FRACTION_OF_TTL = 1 / 12
 """The fraction of the lock's ttl that the command gets to exit after the lock is lost. It is then killed, just before
 someone else can acquire the lock (see `shardkv.client.lock.SAFE_TTL_FRACTION`)."""
-EXIT_POLL_INTERVAL_S = 0.02
+CHILD_EXIT_POLL_INTERVAL_S = 0.02
 """The interval for polling whether the command has exited after SIGTERM."""
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGQUIT)
 KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
@@ -100,7 +100,7 @@ def lock(
         try:
             async with held:
                 token = held.token
-                code = await _run(
+                code = await _run_child_command(
                     command, {**os.environ, "SHARDKV_LOCK_TOKEN": str(token)}, GRACE_FRACTION_OF_TTL * ttl
                 )
         except LockLost:
@@ -112,10 +112,10 @@ def lock(
             click.echo(json.dumps({"name": name, "token": token, "exit_code": code}), err=True)
         return code
 
-    sys.exit(with_client(folder, connect, None, work))
+    sys.exit(run_with_client(folder, connect, None, work))
 
 
-async def _run(command: Sequence[str], environment: dict[str, str], grace_s: float) -> int:
+async def _run_child_command(command: Sequence[str], environment: dict[str, str], grace_s: float) -> int:
     """Run `command` as a child process, forward signals to it, and return its exit code as a shell would.
 
     If this task is cancelled, the child gets SIGTERM, and SIGKILL after `grace_s`.
@@ -164,7 +164,7 @@ async def _run(command: Sequence[str], environment: dict[str, str], grace_s: flo
                 send(signal.SIGTERM)
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + grace_s):
                     while send(0):
-                        await trio.sleep(EXIT_POLL_INTERVAL_S)
+                        await trio.sleep(CHILD_EXIT_POLL_INTERVAL_S)
                 send(signal.SIGKILL)
     code = child.wait()
     return code if code >= 0 else 128 - code

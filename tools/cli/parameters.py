@@ -28,7 +28,7 @@ from click.core import ParameterSource
 from shardkv.errors import Unavailable, flatten_exception_group
 from shardkv.places import MANIFEST_FILE, TOKEN_FILE
 from shardkv.tools.common.failure import EXIT_USAGE, Failure, fail, warn
-from shardkv.user_files import user_path
+from shardkv.user_files import expand_user_path
 
 INT64_PARAMETER_NAMES = ("gid", "shard", "num")
 HTML_OUTPUT_OPTIONS = ("--html", "--picture")
@@ -51,7 +51,7 @@ def add_parameter_checks(command: click.Command) -> None:
     _commands_already_given_checks.add(command)
     for parameter in command.params:
         if type(parameter.type) is click.Path:
-            parameter.type = _UserPath(parameter.type)
+            parameter.type = _CheckedPathType(parameter.type)
     if isinstance(command, click.Group):
         for below in command.commands.values():
             add_parameter_checks(below)
@@ -59,7 +59,7 @@ def add_parameter_checks(command: click.Command) -> None:
         command.callback = _with_checks(command.callback)
 
 
-class _UserPath(click.Path):
+class _CheckedPathType(click.Path):
     def __init__(self, plain: click.Path) -> None:
         vars(self).update(vars(plain))
         self.readable = False  # an unreadable file is not a usage error: the command reports it, with exit code 3
@@ -75,7 +75,9 @@ class _UserPath(click.Path):
         if value != "-" and self.allow_dash and Path(value) == Path("-"):  # `Path` drops the ./
             value = Path(value).absolute()
         try:
-            return super().convert(os.fspath(user_path(value)) if str(value).startswith("~") else value, param, ctx)
+            return super().convert(
+                os.fspath(expand_user_path(value)) if str(value).startswith("~") else value, param, ctx
+            )
         except ValueError as error:
             self.fail(str(error), param, ctx)
 

@@ -19,8 +19,8 @@ from shardkv.tools.cli.common import (
     print_progress,
     refuse_copied_folder,
     resolve_addresses_and_token,
-    run,
-    with_cluster,
+    run_async_or_fail,
+    run_with_cluster,
     yes_option,
 )
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
@@ -29,7 +29,7 @@ from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 if TYPE_CHECKING:
     from shardkv.config import ShardConfig
     from shardkv.ctrler.api import ControllerClient, Repair
-    from shardkv.ctrler.request_types import Addresses
+    from shardkv.ctrler.request_types import PeerAddressesByGid
 
 REBUILD_DEADLINE_S = 60.0
 CONTROLLER_PROBE_TIMEOUT_S = 10.0
@@ -67,9 +67,9 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     """
     from shardkv.tools.cluster.procedures.renewal import record_repair_in_manifest
 
-    groups = {} if connect is not None else run(lambda: _prepare_and_list_group_addresses(folder))
+    groups = {} if connect is not None else run_async_or_fail(lambda: _prepare_and_list_group_addresses(folder))
     known = resolve_addresses_and_token(folder, connect)
-    config, made, retired = with_cluster(
+    config, made, retired = run_with_cluster(
         known, lambda cluster: _rebuild(cluster.controllers, groups, lost, deadline), blocks=False
     )
     if connect is None:
@@ -88,20 +88,20 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
         click.echo(add_dir_to_suggested_commands("Next comes a recovery: `shardkv status` names the commands"))
 
 
-async def _prepare_and_list_group_addresses(folder: Path) -> Addresses:
+async def _prepare_and_list_group_addresses(folder: Path) -> PeerAddressesByGid:
     """Prepare the cluster in `folder` for a rebuild, and return the addresses of its active shard groups from
     cluster.toml.
 
     In a cluster of `shardkv up`, this renews the controllers if they are lost, and otherwise starts them if any of the
     cluster's peers is running.
     """
-    from shardkv.tools.cluster.copied_directory import refuse_copy
+    from shardkv.tools.cluster.copied_directory import refuse_copied_directory
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.old_keys import refuse_half_restored
     from shardkv.tools.cluster.procedures.renewal import are_controllers_lost, renew_controllers, start_controllers
 
     cluster = LocalCluster(folder, print_progress)
-    await refuse_copy(cluster)
+    await refuse_copied_directory(cluster)
     refuse_half_restored(cluster.manifest)
 
     async def still_lost() -> None:
@@ -117,7 +117,7 @@ async def _prepare_and_list_group_addresses(folder: Path) -> Addresses:
 
 
 async def _rebuild(
-    client: ControllerClient, groups: Addresses, lost: tuple[int, ...], deadline: float | None
+    client: ControllerClient, groups: PeerAddressesByGid, lost: tuple[int, ...], deadline: float | None
 ) -> tuple[ShardConfig, Repair, set[int]]:
     from shardkv.ctrler import api
     from shardkv.ctrler.rebuild import REPAIR_CALL_TIMEOUT_S
@@ -141,7 +141,7 @@ async def _rebuild(
         raise Maybe(f"the rebuild did not end in {limit:g} s: {REBUILD_MAY_CONTINUE_NOTE}{short}") from late
     except KeyboardInterrupt:
         raise KeyboardInterrupt(REBUILD_MAY_CONTINUE_NOTE) from None
-    made, retired = await api.repairs(client)
+    made, retired = await api.fetch_repairs(client)
     return await client.query(num), next(one for one in made if one.num == num), retired
 
 
@@ -175,9 +175,11 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     cluster = LocalCluster(folder, print_progress)
     refuse_copied_folder(folder)
     if not yes:
-        run(lambda: refuse_if_controllers_work(cluster.manifest))
+        run_async_or_fail(lambda: refuse_if_controllers_work(cluster.manifest))
     confirm(f"{LOST_WITH_CONTROLLERS_NOTE}\nGive up the old controllers?", yes=yes)
-    files = run(lambda: renew_controllers(cluster, new, lambda: refuse_if_controllers_work(cluster.manifest)))
+    files = run_async_or_fail(
+        lambda: renew_controllers(cluster, new, lambda: refuse_if_controllers_work(cluster.manifest))
+    )
     if yes:
         click.echo(add_dir_to_suggested_commands(LOST_WITH_CONTROLLERS_NOTE), err=True)
     if as_json:

@@ -19,7 +19,7 @@ from shardkv.tools.cli.common import (
     print_progress,
     refuse_copied_folder,
     resolve_addresses_and_token,
-    with_cluster,
+    run_with_cluster,
     yes_option,
 )
 from shardkv.tools.common.failure import EXIT_USAGE, fail
@@ -27,7 +27,7 @@ from shardkv.tools.common.failure import EXIT_USAGE, fail
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
     from shardkv.config import ShardConfig
-    from shardkv.ctrler.request_types import Addresses
+    from shardkv.ctrler.request_types import PeerAddressesByGid
     from shardkv.tools.cluster.files.settings import Manifest
     from shardkv.tools.cluster.remote.running import RunningCluster
     from shardkv.tools.recovery.recovery import Plan, Recovery
@@ -91,7 +91,7 @@ def recover(
         sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline
     )
     with ExitStack() as stack:
-        config, losses = with_cluster(
+        config, losses = run_with_cluster(
             resolve_addresses_and_token(folder, connect), lambda remote: _recover(options, remote, stack)
         )
     if connect is None:
@@ -128,9 +128,9 @@ async def _recover(options: _RecoverOptions, remote: RunningCluster, stack: Exit
     manifest = None if options.folder is None else need_manifest(options.folder)
     client = remote.controllers
     routing = await client.routing()
-    await _require_stopped(remote, routing, options.lost)
+    await _require_lost_groups_stopped(remote, routing, options.lost)
     print_progress("reading the copies")
-    cluster = ClusterBeingRecovered(await api.cluster_id(client), len(routing.current.shards), options.lost)
+    cluster = ClusterBeingRecovered(await api.fetch_cluster_id(client), len(routing.current.shards), options.lost)
     sources = open_sources(stack, options.paths, cluster, wall_ms)
     deadline_s = options.deadline or NO_PROGRESS_TIMEOUT_S
     recovery = Recovery(
@@ -147,20 +147,20 @@ async def _recover(options: _RecoverOptions, remote: RunningCluster, stack: Exit
         click.echo("This recovery is done already.", err=True)
         return await client.query(), []
     if plan.posted is None:
-        _check_targets(options, routing, manifest, (await api.repairs(client))[1])
+        _check_target_groups(options, routing, manifest, (await api.fetch_repairs(client))[1])
     warnings = list(newer_copy_warnings(options.paths, options.folder, cluster, plan.changes))
 
     async def last_check() -> None:
         for warning in newer_copy_warnings(options.paths, options.folder, cluster, plan.changes):
             if warning not in warnings:
                 fail(f"no group was given up, because the copies have changed meanwhile: {warning}", EXIT_USAGE)
-        await _require_stopped(remote, await client.routing(), options.lost)
+        await _require_lost_groups_stopped(remote, await client.routing(), options.lost)
         check_still_stopped()
 
     with _report_stage_on_interrupt(recovery):
         losses = _confirm_plan(options, plan, warnings)
         check_still_stopped()  # a surviving peer that was started meanwhile must not be read any more
-        new_groups = {} if plan.posted is not None else await _prepare_targets(options, routing)
+        new_groups = {} if plan.posted is not None else await _prepare_target_groups(options, routing)
         return await recovery.carry_out(plan, new_groups, last_check), losses
 
 
@@ -178,7 +178,7 @@ def _report_stage_on_interrupt(recovery: Recovery) -> Iterator[None]:
         raise
 
 
-async def _require_stopped(remote: RunningCluster, routing: Routing, lost: Collection[int]) -> None:
+async def _require_lost_groups_stopped(remote: RunningCluster, routing: Routing, lost: Collection[int]) -> None:
     import trio
 
     from shardkv.tools.cluster.remote.peer_calls import peer_statuses
@@ -197,7 +197,7 @@ async def _require_stopped(remote: RunningCluster, routing: Routing, lost: Colle
     )
 
 
-def _check_targets(
+def _check_target_groups(
     options: _RecoverOptions, routing: Routing, manifest: Manifest | None, retired: Collection[int]
 ) -> None:
     members = {gid for gid in routing.current.groups if gid not in (*options.lost, *retired)}
@@ -231,7 +231,7 @@ def _confirm_plan(options: _RecoverOptions, plan: Plan, warnings: Sequence[str])
     return [*losses, *warnings]
 
 
-async def _prepare_targets(options: _RecoverOptions, routing: Routing) -> Addresses:
+async def _prepare_target_groups(options: _RecoverOptions, routing: Routing) -> PeerAddressesByGid:
     """Return the groups of --to, each with its peers' addresses if it is not in the configuration yet, and otherwise
     with none.
 

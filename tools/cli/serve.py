@@ -32,14 +32,14 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.files.settings import Manifest
 
 
-Command = Callable[..., None]
+CommandFunction = Callable[..., None]
 
 
-def setting_options(help_of: Callable[[Setting], str | None]) -> Callable[[Command], Command]:
+def setting_options(help_of: Callable[[Setting], str | None]) -> Callable[[CommandFunction], CommandFunction]:
     """Return a decorator that adds a click option for each cluster-wide setting. `help_of` gives a setting's help text,
     or None to leave the setting out."""
 
-    def decorate(command: Command) -> Command:
+    def decorate(command: CommandFunction) -> CommandFunction:
         for row in reversed(CLUSTER_WIDE_SETTINGS):
             if (text := help_of(row)) is not None:
                 command = click.option(option_name(row.key), help=text or None, **_click_option_args(row))(command)
@@ -158,14 +158,14 @@ def init(
 
 def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
     """Write all files of a new cluster into `folder`. Fail rather than overwrite any file."""
-    from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_other_data
+    from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_store_or_peer_directory
     from shardkv.tools.cluster.files.settings import write_manifest
     from shardkv.tools.cluster.files.toml_file import write_durably
 
     with one_line_errors():
         if (folder / MANIFEST_FILE).exists():
             fail(f"{folder / MANIFEST_FILE} exists already: a cluster is made once; use another --out", EXIT_USAGE)
-        refuse_other_data(folder)
+        refuse_store_or_peer_directory(folder)
         peers = (settings_file(folder, name).name for name in manifest.names())
         for name in (names := (*certificates, CA_FILE, SECRET_FILE, TOKEN_FILE, *peers)):
             if os.path.lexists(folder / name):
@@ -198,10 +198,10 @@ def _generate_certificates_or_fail(names: list[str]) -> dict[str, str]:
 def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
     """Parse `texts`, the comma-separated addresses of one group's peers. Fail with a message that names `option` if
     they are invalid or too many."""
-    from shardkv.raftlog.net.address import address_list
+    from shardkv.raftlog.net.address import parse_address_list
 
     try:
-        found = address_list(texts)
+        found = parse_address_list(texts)
     except ValueError as error:
         fail(f"{option}: {error}", EXIT_USAGE)
     if len(found) > MAX_GROUP_PEERS:
@@ -209,7 +209,7 @@ def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
     return found
 
 
-def _peer_options(command: Command) -> Command:
+def _add_peer_setting_options(command: CommandFunction) -> CommandFunction:
     """Add an option to `command` for each setting of a peer that runs without a settings file.
 
     The values stay strings here. The table of settings validates them, as it does the equivalent environment variables.
@@ -242,7 +242,7 @@ def _peer_options(command: Command) -> Command:
     help="Enable fault injection at named points (`shardkv failpoints`). Only on loopback, for tests.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Events as JSON, an object per line.")
-@_peer_options
+@_add_peer_setting_options
 def serve(file: Path | None, new: bool, failpoints: str | None, as_json: bool, **options: str | bool | None) -> None:
     """Run a peer from the settings file FILE. On SIGTERM or Ctrl-C it transfers leadership and exits.
 

@@ -68,19 +68,19 @@ def simulate(
     """
     if sum(choice is not None for choice in (seed, seeds, minutes)) > 1:
         fail("one of --seed, --seeds and --minutes", 2)
-    _check_trio()
+    _require_supported_trio()
     if seed is not None:
         _run_one_seed(seed, not no_invariants, events, html, as_json)
         return
     if events or html is not None:
         fail("--events and --html go with --seed", 2)
-    from shardkv.tools.simulate.campaign import campaign
+    from shardkv.tools.simulate.campaign import run_campaign
 
     start = secrets.randbelow(1 << 40) if minutes is not None else first
     count = None if minutes is not None else seeds or 20
     if minutes is not None and not as_json:
         click.echo(f"seeds from {start} on, for {minutes:g} minutes")
-    report = campaign(
+    report = run_campaign(
         itertools.count(start) if count is None else iter(range(start, start + count)),
         jobs=jobs or os.cpu_count() or 1,
         executor=None if executor is None else import_object("--executor", executor)(),
@@ -94,7 +94,7 @@ def simulate(
     sys.exit(EXIT_NONDETERMINISTIC if report.differing else 0)
 
 
-def _check_trio() -> None:
+def _require_supported_trio() -> None:
     """Fail with a one-line message if the installed release of Trio cannot be simulated. Otherwise every seed would
     crash."""
     from shardkv.tools.common.scheduler import TRIO_PRIVATE_NAMES, UnknownTrio, require_trio_private_names

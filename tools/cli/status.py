@@ -19,8 +19,8 @@ from shardkv.tools.cli.common import (
     json_option,
     print_progress,
     resolve_addresses_and_token,
-    run,
-    with_cluster,
+    run_async_or_fail,
+    run_with_cluster,
 )
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.common.failure import warn
@@ -61,16 +61,16 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     from shardkv.tools.cluster.copied_directory import format_copy_warning, peers_running_from_other_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.remote.survey import survey
-    from shardkv.tools.cluster.remote.unfinished import Situation
+    from shardkv.tools.cluster.remote.unfinished import ClusterSituation
 
     if connect is None:
         local = LocalCluster(folder, print_progress)
-        if elsewhere := run(lambda: peers_running_from_other_copy(local)):
+        if elsewhere := run_async_or_fail(lambda: peers_running_from_other_copy(local)):
             warn(format_copy_warning(local, elsewhere))
         known, situation = replace(local._known(), elsewhere=frozenset(elsewhere.values())), local._situation()
     else:
-        known, situation = resolve_addresses_and_token(folder, connect), Situation()
-    health = with_cluster(known, lambda cluster: survey(cluster, situation))
+        known, situation = resolve_addresses_and_token(folder, connect), ClusterSituation()
+    health = run_with_cluster(known, lambda cluster: survey(cluster, situation))
     for line in _json_objects(health) if as_json else _text_lines(health):
         click.echo(line)
     sys.exit(int(not health.is_fine()))
@@ -96,7 +96,7 @@ def _json_objects(health: Health) -> Iterator[str]:
 def _text_lines(health: Health) -> Iterator[str]:
     """Yield the text output of `status`, 80 columns wide: a line per peer with its problems below it, a line per group,
     the state of the shards, and the next steps."""
-    from shardkv.tools.cluster.remote.peer_calls import state_word
+    from shardkv.tools.cluster.remote.peer_calls import display_state
 
     yield f"{'peer':<12} {'state':<7} {'role':<9} {'term':>5} {'applied':>10}  {'version':<7}  address"
     for group in health.groups.values():
@@ -104,18 +104,22 @@ def _text_lines(health: Health) -> Iterator[str]:
             applied = row["applied"][1] if "applied" in row else ""
             role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
             role = "learner" if row["peer"] in group.learners else role
-            state_and_role = f"{state_word(row):<7} {role}"
+            state_and_role = f"{display_state(row):<7} {role}"
             yield f"{row['name']:<12} {state_and_role:<17} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
             waits = health.empty.get(row["name"]) or health.unresolved.get(row["address"], "")
             if row["state"] == "dead" and row["name"] in health.errors:
                 waits = f"it ended with an error: {health.errors[row['name']]}"
             if role == "learner" and "role" not in row and not waits:
                 waits = "`shardkv peer add` has asked for it: start it, or give it up with `shardkv peer remove`"
-            for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):
+            for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_peer_warnings(row)):
                 yield from wrap_paragraph(add_dir_to_suggested_commands(warning), 78, "    ", "    ")
     yield ""
     groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
-    for text in (_level_text([row for group in health.used for row in group.rows]), *groups, *_shard_texts(health)):
+    for text in (
+        _feature_level_text([row for group in health.used for row in group.rows]),
+        *groups,
+        *_shard_availability_lines(health),
+    ):
         yield from wrap_paragraph(add_dir_to_suggested_commands(text), 80, rest="    ")
     for step in health.steps:
         yield ""
@@ -150,13 +154,13 @@ def _group_text(group: GroupHealth, unused: bool) -> str:
     return f"{name}: {up}, {group.leader['name']} leads, survives {spare} more failure{'s' * (spare != 1)}"
 
 
-def _shard_texts(health: Health) -> Iterator[str]:
+def _shard_availability_lines(health: Health) -> Iterator[str]:
     """Yield lines that say whether all shards are served, and otherwise which are not and why."""
     routing = health.routing
     if routing is None:
         yield "shards: not checked, the controllers did not return the configuration. There may be more groups"
     elif health.unserved:
-        yield from _unserved_texts(health, routing)
+        yield from _unserved_shard_lines(health, routing)
     elif routing.current.num:
         # Number 0 would be the empty configuration, from before the first join.
         yield f"shards: all {len(routing.current.shards)} are served"
@@ -167,11 +171,11 @@ def _shard_texts(health: Health) -> Iterator[str]:
         yield "shards: none yet, no group has joined: see `shardkv ctrl join --help`"
 
 
-def _unserved_texts(health: Health, routing: Routing) -> Iterator[str]:
+def _unserved_shard_lines(health: Health, routing: Routing) -> Iterator[str]:
     """Yield one line for each reason why shards are not served."""
     # A group that refuses this command may well serve its clients. If its leader has answered, its shards are known.
     refused = {gid for gid, group in health.groups.items() if group.refused and group.leader is None}
-    states = _states_at_leaders(health)
+    states = _shard_states_at_leaders(health)
     reasons: dict[str, list[int]] = {}
     for shard, gid in health.unserved.items():
         if shard in health.unreadable:
@@ -195,7 +199,7 @@ def _unserved_texts(health: Health, routing: Routing) -> Iterator[str]:
         yield f"shards {what}: {', '.join(map(str, shards[:MAX_SHARDS_LISTED]))}{more}: {why}"
 
 
-def _states_at_leaders(health: Health) -> dict[tuple[int, int], str]:
+def _shard_states_at_leaders(health: Health) -> dict[tuple[int, int], str]:
     """Map (gid, shard) to the shard's state at the leader of that shard group."""
     leaders = {gid: group.leader for gid, group in health.groups.items() if gid and group.leader is not None}
     return {(gid, shard): state for gid, leader in leaders.items() for shard, state, *_ in leader["shards"]}
@@ -219,7 +223,7 @@ def _why_the_owner_does_not_serve(gid: int, state: str) -> str:
     return text
 
 
-def _level_text(rows: list[PeerRow]) -> str:
+def _feature_level_text(rows: list[PeerRow]) -> str:
     """Return the line that gives the cluster's feature level, and says whether an upgrade is unfinished or possible."""
     from shardkv.tools.cluster.remote.peer_calls import group_feature_levels
 
@@ -234,7 +238,7 @@ def _level_text(rows: list[PeerRow]) -> str:
     return f"{text}; all peers support {offered}: see `shardkv upgrade --help`" if offered > levels[0] else text
 
 
-def _warnings(row: PeerRow) -> Iterator[str]:
+def _peer_warnings(row: PeerRow) -> Iterator[str]:
     """Yield warnings about the peer in `row`: bad health, refused connections, leftover files, and certificate
     problems, including a coming expiry."""
     if "role" in row and row["health"] != "ok":

@@ -45,7 +45,7 @@ class OutputLost(OSError):
         self.reader_is_gone = isinstance(cause, BrokenPipeError)
 
 
-def escaped(text: str) -> str:
+def escape_control_chars(text: str) -> str:
     """Return `text` with each control character, except tab and newline, replaced by a Unicode escape. These escapes
     are also valid inside a JSON string."""
     if text.isascii() and not text.encode().translate(None, _SAFE_ASCII_BYTES):  # many times faster than the search
@@ -86,11 +86,11 @@ class _SanitizingWriter(io.TextIOWrapper):
                 lambda found: REDACTED_TOKEN if found[0].lower() in self.secrets else found[0], text
             )
         own = _CLEAR_LINE_SEQUENCE if text.startswith(_CLEAR_LINE_SEQUENCE) else ""
-        super().write(own + escaped(text[len(own) :]))
+        super().write(own + escape_control_chars(text[len(own) :]))
         return given
 
 
-def _guarded_stream(old: Any, number: int) -> _SanitizingWriter:
+def _make_safe_stream(old: Any, number: int) -> _SanitizingWriter:
     encoding = "utf-8" if old is None or codecs.lookup(old.encoding).name == "ascii" else old.encoding  # as click does
     by_line = old is None or old.line_buffering or old.write_through
     buffer = io.BufferedWriter(_OutputRaisingFirstErrorOnly(number, "w", closefd=False))
@@ -99,7 +99,7 @@ def _guarded_stream(old: Any, number: int) -> _SanitizingWriter:
     return stream
 
 
-def guard_streams() -> None:
+def install_safe_streams() -> None:
     """Replace standard output and standard error with guarded streams that follow this module's rules. A stream that
     other code has already replaced is left alone."""
     for number in range(3):
@@ -111,9 +111,9 @@ def guard_streams() -> None:
     if sys.stdin is None:
         sys.stdin = os.fdopen(0, encoding="utf-8", closefd=False)
     if sys.stdout is sys.__stdout__:
-        sys.stdout = _guarded_stream(sys.stdout, 1)
+        sys.stdout = _make_safe_stream(sys.stdout, 1)
     if sys.stderr is sys.__stderr__:
-        sys.stderr = errors = _guarded_stream(sys.stderr, 2)
+        sys.stderr = errors = _make_safe_stream(sys.stderr, 2)
         errors.secrets = _token_like_args_and_env()
 
 
@@ -163,11 +163,11 @@ def rich_console(stream: TextIO, width: int | None = None) -> Console:
 
     class Literal(Console):
         def render_str(self, text: str, **options: Any) -> Text:
-            return super().render_str(escaped(text), **options)  # before its width is measured
+            return super().render_str(escape_control_chars(text), **options)  # before its width is measured
 
         def render(self, *arguments: Any, **options: Any) -> Iterable[Segment]:
             for part in super().render(*arguments, **options):
-                yield part if part.control else Segment(escaped(part.text), part.style)
+                yield part if part.control else Segment(escape_control_chars(part.text), part.style)
 
     file = stream.unescaped if isinstance(stream, _SanitizingWriter) else stream
     return Literal(file=file, width=width, markup=False, emoji=False, highlight=False)

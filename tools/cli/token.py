@@ -13,7 +13,7 @@ from shardkv.tools.cli.common import (
     client_options,
     print_json,
     resolve_addresses_and_token,
-    with_cluster,
+    run_with_cluster,
 )
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, others_may_read_output
@@ -57,16 +57,16 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     """
     from shardkv.raftlog.net.access import Role
     from shardkv.tools.cluster.files.settings import new_token
-    from shardkv.tools.cluster.remote.peer_calls import running, wait_until_token_accepted
+    from shardkv.tools.cluster.remote.peer_calls import running_peer_rows, wait_until_token_accepted
 
     known = resolve_addresses_and_token(folder, connect)
     made = new_token(None if known.token is None else known.token.encrypt)
 
     async def work(cluster: RunningCluster) -> None:
         await cluster.controllers.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLER_TIMEOUT_S)
-        await wait_until_token_accepted(made, [row["address"] for row in running(await cluster.peers())])
+        await wait_until_token_accepted(made, [row["address"] for row in running_peer_rows(await cluster.peers())])
 
-    with_cluster(known, work)
+    run_with_cluster(known, work)
     try:
         print_json({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
     except OutputLost as error:

@@ -19,11 +19,18 @@ import trio
 
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import NetworkError
-from shardkv.tools.cli.change_progress import shard_lines
-from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, print_json, refuse_copied_folder, run
+from shardkv.tools.cli.change_progress import moving_shard_lines
+from shardkv.tools.cli.common import (
+    dir_option,
+    json_option,
+    one_line_errors,
+    print_json,
+    refuse_copied_folder,
+    run_async_or_fail,
+)
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import PeerRow, state_word
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, display_state
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.common.failure import warn
 
@@ -113,7 +120,7 @@ def build_frame(before: Sample | None, now: Sample) -> Frame:
     gids = sorted({row["gid"] for row in now.peers})
     shown = {peer["name"]: peer for peer in peers}
     groups = [_group_summary(gid, [row for row in now.peers if row["gid"] == gid], shown) for gid in gids]
-    refused = {row["name"]: str(row["denied"]) for row in now.peers if state_word(row) == "refused"}
+    refused = {row["name"]: str(row["denied"]) for row in now.peers if display_state(row) == "refused"}
     return Frame(peers, groups, now.change, refused)
 
 
@@ -175,7 +182,7 @@ def top(every: float, count: int | None, folder: Path, as_json: bool) -> None:
         cluster.manifest  # noqa: B018  # raises when there is no cluster
     refuse_copied_folder(folder, only_calls=True)
     try:
-        run(lambda: _run_dashboard(cluster, every, count if watched or count else 1, as_json, live))
+        run_async_or_fail(lambda: _run_dashboard(cluster, every, count if watched or count else 1, as_json, live))
     except KeyboardInterrupt:
         sys.exit(0)  # the normal way to end it
 
@@ -239,7 +246,7 @@ def render_frame(found: Frame) -> Group:
     unseen = Counter(peer["gid"] for peer in found.peers if peer["name"] in found.refused)
     groups = [_group_line(group, unseen[group["gid"]]) for group in found.groups]
     refusals = [Text(f"{name}: {why}", "bold red") for name, why in found.refused.items()]
-    return Group(table, Text(), *groups, *_change_lines(found.change), *refusals)
+    return Group(table, Text(), *groups, *_config_change_lines(found.change), *refusals)
 
 
 def _group_line(group: dict[str, Any], refused: int) -> Text:
@@ -261,7 +268,7 @@ def _group_line(group: dict[str, Any], refused: int) -> Text:
     return line
 
 
-def _change_lines(change: dict[str, Any] | None) -> list[Text]:
+def _config_change_lines(change: dict[str, Any] | None) -> list[Text]:
     from rich.text import Text
 
     if change is None:
@@ -269,7 +276,7 @@ def _change_lines(change: dict[str, Any] | None) -> list[Text]:
     if change["next"] <= change["current"]:
         return [Text(f"configuration {change['current']}, no change runs")]
     lines = [Text(f"configuration {change['current']}, changing to {change['next']}", "yellow")]
-    lines += map(Text, shard_lines(change))
+    lines += map(Text, moving_shard_lines(change))
     if change["trouble"]:
         lines.append(Text(f"  trouble: {change['trouble']}", "bold red"))
     return lines

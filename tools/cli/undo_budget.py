@@ -22,7 +22,7 @@ USABLE_BUDGET_FRACTION = 0.75
 whole files, and also holds other writes."""
 
 
-class UndoBudget:
+class UndoBudgetWarner:
     """A tally of the bytes that are about to be deleted in each group. It warns, once per group, when they may not fit
     in that group's recent past."""
 

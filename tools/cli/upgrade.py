@@ -13,7 +13,7 @@ from shardkv.tools.cli.common import (
     print_json,
     print_progress,
     resolve_addresses_and_token,
-    with_cluster,
+    run_with_cluster,
 )
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure, fail, warn
@@ -72,7 +72,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     from shardkv.tools.cluster.procedures.rolling_upgrade import NotUpgraded, raise_level, stored_level
 
     try:
-        level, raised, unchecked = with_cluster(
+        level, raised, unchecked = run_with_cluster(
             resolve_addresses_and_token(folder, connect), lambda peers: raise_level(peers, print_progress)
         )
         if unchecked:

@@ -16,7 +16,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import has_data
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 
 PEER_STATUS_TIMEOUT_S = 2.0
 """How long a peer may take to answer."""
@@ -34,7 +34,7 @@ async def peers_running_from_other_copy(cluster: LocalCluster, *, without_data: 
     answers = {}
     if idle:
         with suppress(Denied):  # another cluster has got the port
-            async with network(manifest.cluster, manifest.token) as rpc:
+            async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
                 answers = await peer_statuses(rpc, idle, PEER_STATUS_TIMEOUT_S)
     return {
         name: idle[name]
@@ -65,7 +65,7 @@ def format_copy_warning(cluster: LocalCluster, elsewhere: dict[str, str]) -> str
     )
 
 
-async def refuse_copy(cluster: LocalCluster, *, only_calls: bool = False) -> None:
+async def refuse_copied_directory(cluster: LocalCluster, *, only_calls: bool = False) -> None:
     """Raise `ClusterError` if a peer runs from another copy of the directory. With `only_calls`, for commands that only
     send requests, a folder without the peers' data does not count as a copy: it just says where the cluster is."""
     if elsewhere := await peers_running_from_other_copy(cluster, without_data=not only_calls):

@@ -38,7 +38,7 @@ overtake the flush that it should have waited for."""
 _READ_CHUNK_BYTES = 1 << 14
 
 
-class Cuts(NamedTuple):
+class NetworkFaults(NamedTuple):
     """The network faults between peers. `isolated` names the isolated peers, and `sides` the peers on each side of the
     partition. Each of `delays` is (source, target, seconds of delay), where `inf` is a one-way cut."""
 
@@ -82,7 +82,7 @@ class DiskFaults(NamedTuple):
         return self.delay_s + (FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S if self.has_long_log else 0.0)
 
 
-class CutFile:
+class FaultFileWriter:
     """The test's writer of the fault file. Peers in `folder` that start before `close` obey that file."""
 
     def __init__(self, folder: Path) -> None:
@@ -94,7 +94,11 @@ class CutFile:
         self._lock = take_lock(folder / FAULTS_LOCK_FILE)
 
     def write(
-        self, cuts: Cuts, disks: Mapping[str, DiskFaults], addresses: Mapping[str, str], silent: Iterable[str] = ()
+        self,
+        cuts: NetworkFaults,
+        disks: Mapping[str, DiskFaults],
+        addresses: Mapping[str, str],
+        silent: Iterable[str] = (),
     ) -> None:
         """Put these faults into force, all at one instant. Each `silent` peer is also isolated, until its next
         start."""
@@ -111,10 +115,10 @@ class CutFile:
             (self._folder / name).unlink(missing_ok=True)
 
 
-class _Faults(NamedTuple):
-    """What `CutFile.write` has written."""
+class _FaultFileContents(NamedTuple):
+    """What `FaultFileWriter.write` has written."""
 
-    cuts: Cuts
+    cuts: NetworkFaults
     disks: Mapping[str, DiskFaults]
     silent: Mapping[str, str]
     names: Mapping[str, str]
@@ -133,12 +137,12 @@ def _read_or_empty(path: str) -> bytes:
 
 
 @lru_cache(maxsize=1)
-def _parse_faults(contents: bytes) -> _Faults:
+def _parse_faults(contents: bytes) -> _FaultFileContents:
     if not contents:
-        return _Faults(Cuts(), {}, {}, {})
+        return _FaultFileContents(NetworkFaults(), {}, {}, {})
     found = json.loads(contents)
     disks = {name: DiskFaults(*faults) for name, faults in found["disks"].items()}
-    return _Faults(Cuts(*found["cuts"]), disks, found["silent"], found["names"])
+    return _FaultFileContents(NetworkFaults(*found["cuts"]), disks, found["silent"], found["names"])
 
 
 def obey_fault_file(folder: Path, me: str, report: Callable[[dict[str, Any]], None]) -> bool:

@@ -27,14 +27,14 @@ from pathlib import Path
 import trio
 
 from shardkv.errors import Maybe, Unavailable
-from shardkv.failures import REQUEST_FAILED_PREFIX
+from shardkv.failures import REQUEST_BUG_LOG_PREFIX
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
 from shardkv.peer.tokens import TOKEN_LIST_FILE as STORED_TOKENS
 from shardkv.places import (
-    LOCK_FILE,
+    CLUSTER_LOCK_FILE,
     MANIFEST_FILE,
-    PEER_PREFIX,
+    PEER_NAME_PREFIX,
     RUN_FOLDER,
     lost_majority_advice,
     newest_rescued_copy,
@@ -53,9 +53,9 @@ from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, ProgressCallback, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import (
     check_existing_token_and_ca_files,
+    file_ownership_hint,
     ignore_in_git,
-    other_owner_hint,
-    refuse_other_data,
+    refuse_store_or_peer_directory,
 )
 from shardkv.tools.cluster.files.manifest import ManifestCache
 from shardkv.tools.cluster.files.setting_table import TUNING_SETTINGS, setting_attributes_of
@@ -68,7 +68,7 @@ from shardkv.tools.cluster.files.settings import (
     write_manifest,
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
+from shardkv.tools.cluster.fork_server import PEER_MODULES, get_or_start_fork_server
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.old_keys import ImportedExportsSource, KeySource
 from shardkv.tools.cluster.port_locks import PortLocks
@@ -99,7 +99,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
     fetch_file_rescue_message,
     group_feature_levels,
     leader_among,
-    network,
+    open_rpc_client,
     peer_row,
     peer_status,
     peer_statuses,
@@ -108,7 +108,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
 from shardkv.tools.cluster.remote.refresh import refresh_manifest, refuse_files_of_unlisted_group
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.tokens import wait_until_peers_know_tokens
-from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps, unfinished_restore_advice
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation, pending_operator_steps, unfinished_restore_advice
 from shardkv.tools.common.failure import warn
 
 CLUSTER_START_TIMEOUT_S = 60.0
@@ -209,7 +209,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         paused = frozenset(address for name, address in here.items() if self.process(name).is_paused())
         return replace(KnownPeers.of(manifest), pids={name: self.process(name).pid() for name in here}, paused=paused)
 
-    def _situation(self) -> Situation:
+    def _situation(self) -> ClusterSituation:
         """Return what the directory shows about the cluster's state. Groups are reported as down only for a
         `shardkv up` cluster, because only its directory holds all peers."""
         manifest, here = self.manifest, self._as_given
@@ -225,12 +225,12 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         failures = {name: self.process(name).failure() for name in stopped if name not in lost}
         down = (gid for gid, names in active.items() if 2 * len(on_disk.keys() - lost & set(names)) <= len(names))
         without_state = {
-            name for name in stopped if name not in lost and _has_lost_state_beyond_log(self.folder / name)
+            name for name in stopped if name not in lost and _has_lost_unrebuildable_state(self.folder / name)
         }
         stateless = frozenset(
             gid for gid, names in active.items() if without_state & set(names) and set(names) <= without_state | lost
         )
-        return Situation(
+        return ClusterSituation(
             folder=here,
             local=manifest.local,
             source=manifest.source,
@@ -249,7 +249,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             errors={name: error for name, (error, _) in failures.items() if error},
             refused=frozenset(name for name, (_, is_early) in failures.items() if is_early),
             rescued=rescued,
-            foreign=next(filter(None, map(other_owner_hint, on_disk.values())), ""),
+            foreign=next(filter(None, map(file_ownership_hint, on_disk.values())), ""),
             unstarted=() if manifest.local or manifest.groups[0].created else manifest.groups[0].incarnations,
         )
 
@@ -260,11 +260,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if there:
             need_manifest(self.folder)
         elif not (self.folder / MANIFEST_FILE).exists():
-            refuse_other_data(self.folder)
+            refuse_store_or_peer_directory(self.folder)
         with chown_new_paths_like_parent(*reversed(self.folder.parents), self.folder):
             self.folder.mkdir(parents=True, exist_ok=True)
         try:
-            lock = take_lock(self.folder / LOCK_FILE)
+            lock = take_lock(self.folder / CLUSTER_LOCK_FILE)
         except LockHeld:
             raise DirectoryBusy(f"{self.folder}: another shardkv command starts or stops peers there now") from None
         try:
@@ -369,7 +369,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(
                 f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"
             )
-        if taken := min((path for path in self.folder.glob(f"{PEER_PREFIX}*") if not is_vacant(path)), default=None):
+        if taken := min(
+            (path for path in self.folder.glob(f"{PEER_NAME_PREFIX}*") if not is_vacant(path)), default=None
+        ):
             name = f"{taken.name}/{list_non_ignored_names(taken)[0]}" if has_data(taken) else taken.name
             raise ClusterError(
                 f"{self.folder}: there are peers' files, such as {name!r}, but no cluster.toml: put it back, or use "
@@ -433,13 +435,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def _up(self, layout: Layout, report: UpReport, limit_s: float) -> None:
         with ExitStack() as lock, ExitStack() as copying:
             lock.enter_context(self.locked())
-            with fork_server().load(*PEER_MODULES) as loaded:  # while the directories are created
+            with get_or_start_fork_server().load(*PEER_MODULES) as loaded:  # while the directories are created
                 manifest = self.prepare(layout)
                 gids = [gid for gid, group in manifest.groups.items() if group.active]
                 await trio.lowlevel.wait_readable(loaded)
             source = ImportedExportsSource(limit_s) if manifest.origin.kind == "import" else layout.source
             token = manifest.token if source is None else manifest.secret  # only peers may move shards
-            async with network(manifest.cluster, token) as rpc:
+            async with open_rpc_client(manifest.cluster, token) as rpc:
                 try:
                     if source is not None:
                         copying.enter_context(self._task_lock("copy", fcntl.LOCK_EX, "copies keys there now"))
@@ -558,7 +560,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
         """Wait until group `gid` has a leader, and return its name. Raises `ClusterError` after `limit_s`."""
         manifest = self.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
             with trio.move_on_after(limit_s):
                 while (found := await self.leader_of(rpc, manifest, gid)) is None:
                     await trio.sleep(POLL_INTERVAL_S)
@@ -607,7 +609,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def down(self) -> list[str]:
         """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are
         already on the disks."""
-        from shardkv.store.semaphores import remove_unused_below  # a get or a put starts faster without it
+        from shardkv.store.semaphores import remove_unused_semaphores_below  # a get or a put starts faster without it
 
         if not self.manifest.local:
             async with open_cluster(self.manifest) as remote:
@@ -615,7 +617,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         async with self._wait_for_lock():
             names = self.running()
             await self._stop_peers(names)
-            remove_unused_below(self.folder)  # of the peers that were killed earlier
+            remove_unused_semaphores_below(self.folder)  # of the peers that were killed earlier
         return names
 
     async def kill_all(self) -> None:
@@ -656,7 +658,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     return
             alive.append(name)
 
-        async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(end, name, rpc)
         if rescuing:
@@ -708,7 +710,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Return the distinct lines, sorted, for the requests that a peer has logged as failed by a bug that the peer
         survived (`shardkv.failures`)."""
         said = ((name, str(e.get("text"))) for name, process in self.processes.items() for e in process.events(0))
-        return sorted({f"{name}: {text}" for name, text in said if text.startswith(REQUEST_FAILED_PREFIX)})
+        return sorted({f"{name}: {text}" for name, text in said if text.startswith(REQUEST_BUG_LOG_PREFIX)})
 
     async def damage(self) -> list[str]:
         """Return one line for each damage that a peer found on its disk, and for each request that failed because of a
@@ -820,12 +822,12 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def _refuse_retired(self, gid: int) -> None:
         """Raise `WrongCall` if group `gid` was given up. Its peers must not start, and cluster.toml must not expect
         them. This is checked only if the manifest lists the group as inactive and a controller is running."""
-        from shardkv.ctrler.api import repairs
+        from shardkv.ctrler.api import fetch_repairs
 
         manifest = self.manifest
         if gid in manifest.groups and not manifest.groups[gid].active and self.running(0):
             async with open_cluster(manifest) as remote:
-                if gid in (await repairs(remote.controllers))[1]:
+                if gid in (await fetch_repairs(remote.controllers))[1]:
                     raise WrongCall(f"group {gid} was given up, and its number is not used again: take another one")
 
     def _start_group(self, gid: int, replicas: int) -> tuple[Manifest, UpReport]:
@@ -881,7 +883,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def peer(self, name: str) -> PeerStatus | None:
         """Fetch the status of the peer `name`, or return None if it does not answer."""
-        async with network(self.manifest.cluster, self.manifest.token) as rpc:
+        async with open_rpc_client(self.manifest.cluster, self.manifest.token) as rpc:
             return await peer_status(rpc, self.address(name))
 
 
@@ -891,7 +893,7 @@ def _peer_subfolder_created_last(manifest: Manifest, name: str) -> str:
     return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
 
 
-def _has_lost_state_beyond_log(directory: Path) -> bool:
+def _has_lost_unrebuildable_state(directory: Path) -> bool:
     """Return whether a stopped peer has certainly lost its state, and cannot rebuild it from its log."""
     if not lacks_database(directory, "state"):
         return False

@@ -19,7 +19,7 @@ class PortLocks:
     def __init__(self) -> None:
         self._descriptors: dict[int, int] = {}
         """The file descriptor of the UDP socket that locks each port."""
-        weakref.finalize(self, _close, self._descriptors)
+        weakref.finalize(self, _close_descriptors, self._descriptors)
 
     def take(self, port: int) -> bool:
         """Lock a port. Return False if it is locked already, even by this owner."""
@@ -33,7 +33,7 @@ class PortLocks:
 
     def release(self) -> None:
         """Give up all locks."""
-        _close(self._descriptors)
+        _close_descriptors(self._descriptors)
 
 
 def is_port_locked(port: int) -> bool:
@@ -45,6 +45,6 @@ def is_port_locked(port: int) -> bool:
         locks.release()
 
 
-def _close(descriptors: dict[int, int]) -> None:
+def _close_descriptors(descriptors: dict[int, int]) -> None:
     while descriptors:
         os.close(descriptors.popitem()[1])

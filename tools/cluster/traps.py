@@ -12,7 +12,7 @@ from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import EXIT_AFTER_SIGNAL_TIMEOUT_S, LocalCluster
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess
-from shardkv.tools.cluster.remote.peer_calls import network, set_and_list_failpoints
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, set_and_list_failpoints
 
 SET_FAILPOINT_TIMEOUT_S = 10.0
 """How long a peer that runs may take to accept a failpoint."""
@@ -65,7 +65,7 @@ async def _send_failpoint(local: LocalCluster, process: PeerProcess, setting: st
     if process.is_paused():
         raise ClusterError(f"{fails}: it is paused")
     try:
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
             with trio.move_on_after(SET_FAILPOINT_TIMEOUT_S):
                 while process.is_running():
                     with suppress(CallFailed):  # it is starting, or dying

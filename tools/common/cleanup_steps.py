@@ -24,7 +24,7 @@ def mark_step_count_on_active_error(steps: Sized) -> None:
 
 def mark_step_count_on_error(steps: Sized, error: BaseException) -> None:
     """Record on `error` how many `steps` came before it, unless that is already recorded."""
-    for leaf in _leaves(error):  # a group may be unwrapped or split on its way
+    for leaf in _leaf_exceptions(error):  # a group may be unwrapped or split on its way
         vars(leaf).setdefault(_STEP_COUNTS_ATTRIBUTE, {}).setdefault(id(steps), len(steps))
 
 
@@ -43,12 +43,12 @@ def _cancellations_behind(error: BaseException) -> list[BaseException]:
     those."""
     if not isinstance(error, trio.TooSlowError) or error.__context__ is None:
         return []
-    return [leaf for leaf in _leaves(error.__context__) if isinstance(leaf, trio.Cancelled)]
+    return [leaf for leaf in _leaf_exceptions(error.__context__) if isinstance(leaf, trio.Cancelled)]
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def _leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
-            yield from _leaves(inner)
+            yield from _leaf_exceptions(inner)
     else:
         yield error

@@ -108,17 +108,17 @@ def partition_links(sides: Iterable[Iterable[str]], everybody: Iterable[str], ot
     return links_across([*parts, *([name] for name in everybody if others == "cut" and name not in named)])
 
 
-def _isolate(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
+def _draw_isolate_peer_links(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     return links_between([hosts.peer], hosts.everybody if rng.random() < 0.4 else hosts.group)
 
 
-def _minority(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
+def _draw_minority_links(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     others = [name for name in hosts.group if name != hosts.peer]
     near = rng.sample(others, max(len(hosts.group) // 2 - 1, 0))
     return links_between([hosts.peer, *near], [name for name in others if name not in near])
 
 
-def _ring(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
+def _draw_ring_links(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     names = list(hosts.group)
     if len(names) == 3:
         return links_between(names[:1], names[1:2])
@@ -127,31 +127,33 @@ def _ring(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     return links_between(names, names) - near
 
 
-def _one_way(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
+def _draw_one_way_links(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     others = [name for name in hosts.group if name != hosts.peer]
     hears_nobody = rng.random() < 0.5
     return {(other, hosts.peer) if hears_nobody else (hosts.peer, other) for other in others}
 
 
-def _random_split(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
+def _draw_split_links(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     side = [name for name in hosts.everybody if rng.random() < 0.5]
     return links_between(side, [name for name in hosts.everybody if name not in side])
 
 
-def _cut_off_clients(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
+def _draw_client_links(hosts: HostsAroundPeer, rng: Random) -> set[Link]:
     names = list(hosts.group) if rng.random() < 0.3 else rng.sample(hosts.group, max(len(hosts.group) - 1, 1))
     requests, replies = rng.choice(((True, True), (True, False), (False, True)))
     links = [(client, name) for client in hosts.clients for name in names]
     return {link for link in links if requests} | {(name, client) for client, name in links if replies}
 
 
-ISOLATE_PEER_CUT = Cut("isolate", "one peer is cut off from its group, or from everybody", _isolate)
-MINORITY_CUT = Cut("minority", "a peer and a minority of its group are cut off from the rest of the group", _minority)
-RING_CUT = Cut("ring", "each peer of a group reaches a majority of it, and each a different one", _ring)
-ONE_WAY_CUT = Cut("one-way", "a peer does not hear its group, or its group does not hear it", _one_way)
-RANDOM_SPLIT_CUT = Cut("split", "all hosts, clients too, are on one of two sides", _random_split)
+ISOLATE_PEER_CUT = Cut("isolate", "one peer is cut off from its group, or from everybody", _draw_isolate_peer_links)
+MINORITY_CUT = Cut(
+    "minority", "a peer and a minority of its group are cut off from the rest of the group", _draw_minority_links
+)
+RING_CUT = Cut("ring", "each peer of a group reaches a majority of it, and each a different one", _draw_ring_links)
+ONE_WAY_CUT = Cut("one-way", "a peer does not hear its group, or its group does not hear it", _draw_one_way_links)
+RANDOM_SPLIT_CUT = Cut("split", "all hosts, clients too, are on one of two sides", _draw_split_links)
 CLIENTS_CUT = Cut(
-    "clients", "clients are cut off from a group, or from all but one of its peers, one way or both", _cut_off_clients
+    "clients", "clients are cut off from a group, or from all but one of its peers, one way or both", _draw_client_links
 )
 
 CUTS = {cut.name: cut for cut in (ISOLATE_PEER_CUT, MINORITY_CUT, RING_CUT, ONE_WAY_CUT, RANDOM_SPLIT_CUT, CLIENTS_CUT)}

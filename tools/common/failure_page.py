@@ -99,27 +99,27 @@ def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) ->
     }
 
 
-def _is_before(step: Step, time_ms: float) -> bool:
+def _is_non_cleanup_step_before(step: Step, time_ms: float) -> bool:
     return step.time_ms <= time_ms and not step.is_cleanup
 
 
-def _last_step(steps: Sequence[Step], time_ms: float, fits: Callable[[Step], bool]) -> Step | None:
-    return next((step for step in reversed(steps) if _is_before(step, time_ms) and fits(step)), None)
+def _last_matching_step_before(steps: Sequence[Step], time_ms: float, fits: Callable[[Step], bool]) -> Step | None:
+    return next((step for step in reversed(steps) if _is_non_cleanup_step_before(step, time_ms) and fits(step)), None)
 
 
 def _failing_step(test: FailedTest, steps: Sequence[Step], time_ms: float) -> Step | None:
     """Return the episode in which a churn has failed, or else the last call before the failure."""
-    last = _last_step(steps, time_ms, lambda step: step.depth < 2)
-    episode = _last_step(steps, time_ms, lambda step: step.depth == 1)
+    last = _last_matching_step_before(steps, time_ms, lambda step: step.depth < 2)
+    episode = _last_matching_step_before(steps, time_ms, lambda step: step.depth == 1)
     if episode is None or not test.source:
         return last
     # An error of a churn comes from the churn's line, even if another task has made calls since the episode began.
-    if _last_step(steps, episode.time_ms, lambda step: step.depth == 0 and step.source == test.source):
+    if _last_matching_step_before(steps, episode.time_ms, lambda step: step.depth == 0 and step.source == test.source):
         return episode
-    return _last_step(steps, time_ms, lambda step: step.depth == 0)
+    return _last_matching_step_before(steps, time_ms, lambda step: step.depth == 0)
 
 
-def show_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], moment: FailureMoment) -> Page:
+def page_with_failure(page: Page, test: FailedTest, run: str, steps: Sequence[Step], moment: FailureMoment) -> Page:
     """Return the page with the failure as its headline and its first card. `run` says what kind of run it was."""
     chart = next((block for block in page.blocks if isinstance(block, Lanes) and block.timed), None)
     if chart is None:  # the frame shows cards only beside a chart
@@ -186,11 +186,11 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
 
 def _describe_faults(steps: Sequence[Step], moment: FailureMoment) -> str:
     """Name a sweep's crash and the faults that were in force, or else the last fault before the failure."""
-    earlier = [step for step in steps if _is_before(step, moment.time_ms)]
+    earlier = [step for step in steps if _is_non_cleanup_step_before(step, moment.time_ms)]
     sentences = [f"From {step.text}." for step in earlier if step.is_swept]
     if in_force := [*moment.faults, *(step.describe() for step in earlier if moment.time_ms < step.until_ms)]:
         sentences.append(f"In force: {'; '.join(in_force)}.")
-    elif last := _last_step(steps, moment.time_ms, lambda step: step.is_fault):
+    elif last := _last_matching_step_before(steps, moment.time_ms, lambda step: step.is_fault):
         ago_s = (moment.time_ms - last.time_ms) / 1000
         sentences.append(
             f"None of the test's faults was in force. The last one, {ago_s:.3f} s earlier: {last.describe()}."

@@ -19,7 +19,7 @@ _DECODER = json.JSONDecoder(object_pairs_hook=tuple)  # a dict would hide a repe
 _scan_json_value = _DECODER.scan_once  # type: ignore[attr-defined]  # `raw_decode` without its Python wrapper
 
 
-def text_fields(name: str, data: bytes) -> dict[str, str]:
+def text_or_base64_field(name: str, data: bytes) -> dict[str, str]:
     """Represent `data` for JSON: return `{name: text}`, or `{name_base64: ...}` if it is not UTF-8."""
     try:
         return {name: data.decode()}
@@ -29,7 +29,7 @@ def text_fields(name: str, data: bytes) -> dict[str, str]:
 
 def json_row(key: bytes, value: bytes, version: int, expires_ms: int | None = None) -> dict[str, Any]:
     """Return the JSON object for one key. `expires_ms` is None or 0 if the key does not expire."""
-    row = {**text_fields("key", key), "version": version, **text_fields("value", value)}
+    row = {**text_or_base64_field("key", key), "version": version, **text_or_base64_field("value", value)}
     if expires_ms:
         row["expires_ms"] = expires_ms
     return row
@@ -51,8 +51,8 @@ def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
             if last == "value_base64":
                 return key.encode(), a2b_base64(value, strict_mode=True), expires_ms
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, StopIteration):
-        return _row_of(_decode_json(line))
-    return _row_of(pairs if end == len(line) else _decode_json(line))
+        return _parse_row_fields(_decode_json(line))
+    return _parse_row_fields(pairs if end == len(line) else _decode_json(line))
 
 
 def _decode_json(line: str) -> Any:
@@ -65,7 +65,7 @@ def _decode_json(line: str) -> Any:
         raise BadText("the JSON is nested too deeply, or has a number that is too long") from None
 
 
-def _row_of(pairs: Any) -> tuple[bytes, bytes, int | None]:
+def _parse_row_fields(pairs: Any) -> tuple[bytes, bytes, int | None]:
     if type(pairs) is not tuple:
         raise BadText('each line must be one object, such as {"key": "a", "value": "1"}')
     row = dict(pairs)

@@ -2,17 +2,18 @@
 
 The classes of this module describe *what* a page shows. The `page*` files next to it define its look and behaviour.
 
-    Page         a headline, a verdict, incidents, a chart over time, and the other blocks in tabs
-    Card         an incident, or a lesser item beside it, with its place on the chart and its details
-    Lanes        rows over a common axis, most often time, with a legend; what is in a row is a `Span` of some `SpanKind`
-    Grid         a table; if its rows have times, a list of events that can be searched
-    Widget       a block that brings its own markup, such as the log browser
-    Bars, Lines  charts; `svg` writes them as a file of their own
+    Page       a headline, a verdict, incidents, a chart over time, and the other blocks in tabs
+    Card       an incident, or a lesser item beside it, with its place on the chart and its details
+    Lanes      rows over a common axis, most often time, with a legend; what is in a row is a `Span` of some `SpanKind`
+    Grid       a table; if its rows have times, a list of events that can be searched
+    HtmlBlock  a block that brings its own markup, such as the log browser
+    BarChart   a chart of bars; `render_svg` writes charts as a file of their own
+    LineChart  a chart of lines
 
-A page is one file and loads nothing from elsewhere. The template engine escapes every value except a `Widget`'s markup.
-Without JavaScript, all panes are stacked vertically, and the selection, the rates and the entries of logs are missing.
-A page stays usable with 10,000 events: spans that are too narrow to be seen alone are drawn as one, and a long list
-shows only its last rows.
+A page is one file and loads nothing from elsewhere. The template engine escapes every value except an `HtmlBlock`'s
+markup. Without JavaScript, all panes are stacked vertically, and the selection, the rates and the entries of logs are
+missing. A page stays usable with 10,000 events: spans that are too narrow to be seen alone are drawn as one, and a long
+list shows only its last rows.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def _css_colour(colour: Colour) -> str:
     return COLOUR_PALETTE[colour % len(COLOUR_PALETTE)] if isinstance(colour, int) else f"var(--{colour})"
 
 
-def number(value: float) -> str:
+def format_compact_number(value: float) -> str:
     """Format `value` with three significant digits: 0.123, 45.6, 7.89k, 1.2M."""
     value = float(f"{value:.3g}")  # round first, or 999.9 would be shown as 1e+03
     for scale, suffix in ((1e6, "M"), (1e3, "k")):
@@ -105,7 +106,7 @@ class Axis:
         on a linear axis."""
         if self.log:
             powers = range(math.ceil(math.log10(self.begin) - 1e-9), math.floor(math.log10(self.end) + 1e-9) + 1)
-            return [(self.at(10.0**power), number(10.0**power)) for power in powers]
+            return [(self.at(10.0**power), format_compact_number(10.0**power)) for power in powers]
         least = (self.end - self.begin) / most or 1.0
         step = self._tick_step(least if self.unit in ("", "s") else max(least, 1.0))
         shift = self.zero_ms % (1000 * step) / 1000
@@ -122,7 +123,7 @@ class Axis:
 
     def _tick_label(self, value: float, step: float) -> str:
         if self.unit != "s":
-            return f"{self.unit} {value:g}" if self.unit else number(value)
+            return f"{self.unit} {value:g}" if self.unit else format_compact_number(value)
         if self.zero_ms:
             text = _format_utc(self.zero_ms, value)
             if step >= 7200:
@@ -185,7 +186,7 @@ class Lane(NamedTuple):
     spans: Sequence[Span] = ()
     group: str = ""
     apart: bool = False
-    chart: Lines | None = None
+    chart: LineChart | None = None
     entries: int = 0
 
 
@@ -311,7 +312,7 @@ def role_spans(changes: Iterable[tuple[float, str, int]], end: float, zero_ms: i
             )
 
 
-def group_name(gid: int) -> str:
+def group_heading(gid: int) -> str:
     """Return the heading for the lanes of a group's peers: "Group N", or "Controllers" for group 0."""
     return f"Group {gid}" if gid else "Controllers"
 
@@ -362,7 +363,7 @@ class Grid:
 
 
 @dataclass(frozen=True)
-class Bars:
+class BarChart:
     """A horizontal bar chart. Each of `rows` is a label with one value per series. The text `missing` is shown for a
     value of None."""
 
@@ -381,14 +382,14 @@ class Bars:
             labels.append((y + 14, label))
             for at, value in enumerate(row):
                 known = value is not None and math.isfinite(value)
-                text = f"{number(value)} {self.unit}" if value is not None and known else self.missing
+                text = f"{format_compact_number(value)} {self.unit}" if value is not None and known else self.missing
                 bars.append((y + 18 + 13 * at, 80 * axis.at(value or 0.0) if known else 0.0, _css_colour(at + 2), text))
             y += 30 + 13 * len(row)
         return {"height": y, "labels": labels, "bars": bars}
 
 
 @dataclass(frozen=True)
-class Lines:
+class LineChart:
     """A line chart. Each series is a list of (x, y) points, joined in order. `x` and `y` are the names of the axes,
     which begin at 0 unless they are logarithmic. With `filled`, the series are drawn as areas, each in front of the
     previous one."""
@@ -431,7 +432,7 @@ class Lines:
         }
 
 
-Chart = Bars | Lines
+Chart = BarChart | LineChart
 
 
 def _titled_chart(chart: Chart) -> dict[str, Any]:
@@ -442,14 +443,14 @@ def _titled_chart(chart: Chart) -> dict[str, Any]:
     return {"title": chart.title, "legend": legend, "drawn": chart.drawn(), "top": 26 + 16 * math.ceil(len(names) / 2)}
 
 
-def svg(charts: Sequence[Chart]) -> str:
+def render_svg(charts: Sequence[Chart]) -> str:
     """Render `charts`, stacked vertically, as the text of one SVG file."""
     text = _template().render(charts=[_titled_chart(chart) for chart in charts])
     return "".join(f"{line}\n" for line in text.splitlines() if line.strip())
 
 
 @dataclass(frozen=True)
-class Widget:
+class HtmlBlock:
     """A block with its own markup and script. `html` is not escaped, so it must hold no raw text from a user."""
 
     form: ClassVar[str] = "widget"
@@ -457,7 +458,7 @@ class Widget:
     html: str
 
 
-Block = Lanes | Grid | Chart | Widget
+Block = Lanes | Grid | Chart | HtmlBlock
 
 
 # --- pages -----------------------------------------------------------------------------------------------------------

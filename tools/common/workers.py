@@ -11,7 +11,7 @@ from time import sleep
 PARENT_POLL_S = 0.5
 
 
-def pool(jobs: int | None, *, tasks_per_child: int | None = None) -> ProcessPoolExecutor:
+def create_process_pool(jobs: int | None, *, tasks_per_child: int | None = None) -> ProcessPoolExecutor:
     """Create a pool of `jobs` new Python processes, by default one per core, that exit when this process does."""
     return ProcessPoolExecutor(
         jobs or os.cpu_count() or 1,

@@ -44,13 +44,13 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_statuses
 from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.page import Card
 from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, RECORD_FILE, KnownExit, ScenarioRecord
-from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
-from shardkv.tools.inspect.verdict.run_checks import findings, judge
+from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
+from shardkv.tools.inspect.verdict.run_checks import judge, problem_texts_by_place
 from shardkv.tools.testkit.harness.snapshots import snapshot_real_peers
 from shardkv.user_files import write_private
 
@@ -149,8 +149,8 @@ async def demo_cluster(folder: Path, layout: Layout, tell: StepReporter, outcome
         await cluster.up(layout)
         outcome.startup_seconds = time.monotonic() - begun
         controllers = list(cluster.addresses(0).values())
-        admin = network(cluster.manifest.cluster, cluster.manifest.token)
-        calls = network(cluster.manifest.cluster, cluster.manifest.token)
+        admin = open_rpc_client(cluster.manifest.cluster, cluster.manifest.token)
+        calls = open_rpc_client(cluster.manifest.cluster, cluster.manifest.token)
         async with admin as rpc, calls as control_rpc, shardkv.connect(controllers, deadline_s=30.0) as kv:
             yield DemoRun(cluster, kv, controller_client(control_rpc, controllers), rpc, tell, outcome, begun)
     finally:
@@ -159,7 +159,7 @@ async def demo_cluster(folder: Path, layout: Layout, tell: StepReporter, outcome
         outcome.findings += cluster.deaths()
 
 
-def value_of(number: int) -> bytes:
+def demo_value_for_key(number: int) -> bytes:
     """Return the value for the key with this `number`. It has 20 bytes, as in the original test."""
     return f"value-{number:014}".encode()
 
@@ -168,8 +168,8 @@ async def check_gets(demo: DemoRun) -> None:
     """Get each key, and check its value and its version."""
     for number in range(DEMO_KEY_COUNT):
         found = await demo.kv.get(f"k{number}")
-        if found != (value_of(number), 1):
-            raise DemoFailed(f"k{number} is {found}, but must be {value_of(number)!r} with version 1")
+        if found != (demo_value_for_key(number), 1):
+            raise DemoFailed(f"k{number} is {found}, but must be {demo_value_for_key(number)!r} with version 1")
         demo.outcome.ops += 1
 
 
@@ -214,13 +214,13 @@ async def run_demo(
     return outcome
 
 
-def _directories(folder: Path) -> list[Path]:
+def _peer_directories(folder: Path) -> list[Path]:
     return peer_directories(folder)
 
 
 def _verify_disks(folder: Path, outcome: DemoResult, tell: StepReporter) -> None:
-    directories = _directories(folder)
-    found = findings(directories)
+    directories = _peer_directories(folder)
+    found = problem_texts_by_place(directories)
     wrong = [f"{place}: {finding}" for place, texts in found.items() for finding in texts]
     outcome.findings += wrong
     result = "found problems" if wrong else "found no damage and no lost write"
@@ -246,7 +246,7 @@ def write_page(
     record = ScenarioRecord(time.time_ns() // 1_000_000, steps=steps, exits=list(kills))
     write_private(folder / RECORD_FILE, record.as_json())
     verdict = judge([folder])
-    page = VerdictWithMassWrites(verdict, traces_of(verdict)).page(record=record)
+    page = VerdictWithMassWrites(verdict, read_peer_traces(verdict)).page(record=record)
     failures = [Card("The demo failed", text, tone="bad", details=[("Problem", text)]) for text in problems]
     page = replace(
         page,
@@ -307,7 +307,7 @@ async def _pause_measuring(demo: DemoRun) -> AsyncIterator[None]:
 async def put_and_check_demo_keys(demo: DemoRun) -> None:
     """Put the demo's 60 new keys, and then get and check each of them."""
     for number in range(DEMO_KEY_COUNT):
-        if await demo.kv.put(f"k{number}", value_of(number), 0) != 1:
+        if await demo.kv.put(f"k{number}", demo_value_for_key(number), 0) != 1:
             raise DemoFailed(f"k{number} was not new")
     await check_gets(demo)
     demo.tell(f"A client wrote {DEMO_KEY_COUNT} keys and read them back.")

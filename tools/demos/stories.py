@@ -149,7 +149,7 @@ def delay_candidacy(group: SimGroup, peer: int) -> None:
     group._world._nursery.start_soon(wait)
 
 
-def stop_all(cluster: SimCluster) -> None:
+def crash_all_peers(cluster: SimCluster) -> None:
     """Crash all peers of `cluster` at the same time."""
     for group in (cluster.store, *cluster._groups.values()):
         group.crash()
@@ -165,7 +165,7 @@ async def wait_until(holds: Callable[[], bool], within_s: float = 20.0) -> None:
 # --- a lost vote -----------------------------------------------------------------------------------------------------
 
 
-async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
+async def play_lost_vote(world: SimWorld, cluster: SimCluster) -> None:
     """Play the accident "lost-vote": a peer votes, its directory is replaced by an older copy, and it votes again in
     the same term.
 
@@ -190,13 +190,13 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
     delay_candidacy(group, old)
     await wait_until(lambda: any(peer in group.leaders() for peer in (old, voter)))
     await put_keys(cluster, "evening", 8)
-    stop_all(cluster)
+    crash_all_peers(cluster)
 
 
 # --- a full disk -----------------------------------------------------------------------------------------------------
 
 
-async def full_disk(world: SimWorld, cluster: SimCluster) -> None:
+async def play_full_disk(world: SimWorld, cluster: SimCluster) -> None:
     """Play the accident "full-disk": two peers of a group run out of disk space.
 
     Puts are refused until there is space again, although the leader has space. Deletes are still accepted.
@@ -215,13 +215,13 @@ async def full_disk(world: SimWorld, cluster: SimCluster) -> None:
     await trio.sleep(0.5)
     await put_keys(cluster, "evening", 6)
     await trio.sleep(0.5)
-    stop_all(cluster)
+    crash_all_peers(cluster)
 
 
 # --- a partitioned leader --------------------------------------------------------------------------------------------
 
 
-async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
+async def play_partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
     """Play the accident "partitioned-leader": the leader cannot reach its group, but its clients can reach it.
 
     It accepts writes that it can never commit, while the others elect a new leader. Then the power fails.
@@ -239,13 +239,13 @@ async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
     await wait_until(lambda: any(peer in group.leaders() for peer in others))
     await put_keys(cluster, "evening", 10)
     await trio.sleep(0.5)
-    stop_all(cluster)
+    crash_all_peers(cluster)
 
 
 # --- a controller killed in a move -----------------------------------------------------------------------------------
 
 
-async def killed_in_a_move(world: SimWorld, cluster: SimCluster) -> None:
+async def play_killed_in_a_move(world: SimWorld, cluster: SimCluster) -> None:
     """Play the accident "killed-in-a-move": group 2 leaves, and once it has frozen a shard, group 1, which should get
     its shards, is cut off from the controllers. Then the power fails."""
     source = cluster.group(2)
@@ -259,7 +259,7 @@ async def killed_in_a_move(world: SimWorld, cluster: SimCluster) -> None:
             for server in host_names(1):
                 world.net.block(controller, server)
         await trio.sleep(1.0)
-        stop_all(cluster)
+        crash_all_peers(cluster)
         nursery.cancel_scope.cancel()
 
 
@@ -276,7 +276,7 @@ async def run_without_faults(world: SimWorld, cluster: SimCluster) -> None:
     afterwards."""
     await put_keys(cluster, "evening", 10)
     await trio.sleep(1.0)
-    stop_all(cluster)
+    crash_all_peers(cluster)
 
 
 def corrupt_last_put(folder: Path) -> None:
@@ -295,12 +295,12 @@ def corrupt_last_put(folder: Path) -> None:
 
 
 STORIES = {
-    "lost-vote": Accident("a directory is put back from an old copy, and with it a vote", lost_vote, seed=39),
-    "full-disk": Accident("two of three disks fill up, and are cleared", full_disk),
+    "lost-vote": Accident("a directory is put back from an old copy, and with it a vote", play_lost_vote, seed=39),
+    "full-disk": Accident("two of three disks fill up, and are cleared", play_full_disk),
     "partitioned-leader": Accident(
-        "a leader is cut off from its group, and goes on taking writes", partitioned_leader, seed=5
+        "a leader is cut off from its group, and goes on taking writes", play_partitioned_leader, seed=5
     ),
-    "killed-in-a-move": Accident("the power fails while shards move", killed_in_a_move),
+    "killed-in-a-move": Accident("the power fails while shards move", play_killed_in_a_move),
     "flipped-bit": Accident("a bit of a log entry flips on one disk", run_without_faults, corrupt_last_put),
 }
 """The accidents by name."""

@@ -32,7 +32,7 @@ from shardkv.tools.inspect.cluster.peer_traces import (
     read_trace,
     readable_traces,
 )
-from shardkv.tools.inspect.cluster.reader_client import ask, log_lines
+from shardkv.tools.inspect.cluster.reader_client import ask, read_log_text_blocks
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, last_entry_time, read_peer_summary
 from shardkv.tools.inspect.lost_writes.search import LostWrites, lost_writes
 from shardkv.tools.inspect.messages.configs import shard_config_of
@@ -157,7 +157,9 @@ class Peer:
             known |= peer.query_options(None)
             for gap in gaps:
                 logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, gap)
-            for block in log_lines(self.directory, "jsonl", first=first, last=last, in_hex=True, exact=True, **known):
+            for block in read_log_text_blocks(
+                self.directory, "jsonl", first=first, last=last, in_hex=True, exact=True, **known
+            ):
                 for line in block["text"].splitlines():
                     yield _parse_entry(json.loads(line), peer)
 

@@ -48,7 +48,7 @@ def check_still_stopped() -> None:
         _check_guards(guards)
 
 
-def guard_of(path: Path) -> ReadGuard:
+def active_guard_for(path: Path) -> ReadGuard:
     """Return the guard for the environment at `path` in the innermost open `guard_against_start` block."""
     return next(guard for guard in _active_guards[-1] if guard.path == path)
 
@@ -57,8 +57,8 @@ def guard_of(path: Path) -> ReadGuard:
 def guard_against_start(paths: Iterable[Path]) -> Iterator[bool]:
     """Guard reads of `paths`, the LMDB environments of one peer, and yield whether that peer is stopped.
 
-    Inside the block, open them with the locking that `guard_of` specifies. If the reads turn out not to have been safe,
-    the block raises `PeerStarted` at its end, even in place of another exception.
+    Inside the block, open them with the locking that `active_guard_for` specifies. If the reads turn out not to have
+    been safe, the block raises `PeerStarted` at its end, even in place of another exception.
     """
     paths = list(paths)
     # The marks come first: a peer that starts after `has_owner` must change them.

@@ -37,7 +37,7 @@ from shardkv.tools.inspect.messages.json_lines import (
     EXIT_QUERY_REFUSED,
     encode_line,
     write_error,
-    write_object,
+    write_json_line,
 )
 from shardkv.tools.inspect.reader_failures import is_resource_error
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
@@ -49,7 +49,7 @@ REMOTE_QUERY_NICE_INCREMENT = 5
 """How much a reader lowers its priority when it runs for a remote caller, so that the peer itself goes first."""
 
 
-class Verb(NamedTuple):
+class QuerySpec(NamedTuple):
     """The definition of one query that the reader process answers.
 
     * `function` answers it, and is given as "module:function" within this package.
@@ -69,45 +69,45 @@ class Verb(NamedTuple):
 
 
 VERBS = {
-    "each": Verb("verbs:answer_each", over_network=False),
-    "info": Verb("queries.peer_info:info"),
-    "heading": Verb("queries.peer_info:summary_with_shard_count"),
-    "starts": Verb("queries.peer_info:starts", over_network=False),
-    "log": Verb("queries.dump_log:dump_log"),
-    "cut_log": Verb("queries.dump_cut_entries:dump_cut_entries", over_network=False),
-    "kept": Verb("disk.entry_source:retained_range"),
-    "sums": Verb("queries.range_checksums:range_checksums", over_network=False),
-    "skim": Verb("queries.log_fingerprints:fingerprint_logs", over_network=False),
-    "follow": Verb("queries.follow_log:follow", watches=True),
-    "verify": Verb("disk.verify:verify"),
-    "shape": Verb("disk.read_facts:read_log_shape"),
-    "survey": Verb("disk.read_facts:read_facts"),
-    "sketch": Verb("queries.event_trace:log_sketch_rows"),
-    "trace": Verb("queries.event_trace:read_event_trace"),
-    "traces": Verb("queries.event_trace:read_event_traces", over_network=False),
-    "get": Verb("disk.stored_state:get"),
-    "scan": Verb("disk.stored_state:scan", complete=True),
-    "sessions": Verb("disk.stored_state:sessions", complete=True),
-    "history": Verb("queries.key_operations:history", complete=True),
-    "write_counts": Verb("queries.write_counts:write_counts", complete=True),
-    "activity": Verb("queries.request_counts:count_requests"),
-    "batches": Verb("queries.write_counts:put_batch_times", over_network=False),
-    "counts": Verb("queries.shard_history:shard_change_counts", over_network=False),
-    "outline": Verb("queries.move_summary:summarize_moves", over_network=False),
-    "writes": Verb("queries.shard_history:shard_history", over_network=False),
-    "tokens": Verb("queries.key_operations:token_names", over_network=False),
-    "access": Verb("queries.key_operations:describe_access", over_network=False),
-    "replay": Verb("queries.state_at_index:replay", complete=True),
-    "disk_end": Verb("queries.state_at_time:disk_end", over_network=False),
-    "controllers": Verb("queries.state_at_time:controllers_at", over_network=False),
-    "handovers": Verb("queries.state_at_time:shard_handovers", over_network=False),
-    "group_at": Verb("queries.state_at_time:group_at", over_network=False),
-    "export": Verb("copies.export:export_peer", over_network=False, writes=True),
-    "import": Verb("copies.export:restore_peer", over_network=False, writes=True),
-    "move": Verb("copies.export:import_peer", over_network=False, writes=True),
-    "copy": Verb("copies.export:copy_peer", over_network=False, writes=True),
-    "repair": Verb("copies.repair:repair_peer", over_network=False, writes=True),
-    "probe": Verb("disk.peer_directory:probe_records", over_network=False),
+    "each": QuerySpec("verbs:answer_each", over_network=False),
+    "info": QuerySpec("queries.peer_info:info"),
+    "heading": QuerySpec("queries.peer_info:summary_with_shard_count"),
+    "starts": QuerySpec("queries.peer_info:starts", over_network=False),
+    "log": QuerySpec("queries.dump_log:dump_log"),
+    "cut_log": QuerySpec("queries.dump_cut_entries:dump_cut_entries", over_network=False),
+    "kept": QuerySpec("disk.entry_source:retained_range"),
+    "sums": QuerySpec("queries.range_checksums:range_checksums", over_network=False),
+    "skim": QuerySpec("queries.log_fingerprints:fingerprint_logs", over_network=False),
+    "follow": QuerySpec("queries.follow_log:follow", watches=True),
+    "verify": QuerySpec("disk.verify:verify"),
+    "shape": QuerySpec("disk.read_facts:read_log_shape"),
+    "survey": QuerySpec("disk.read_facts:read_facts"),
+    "sketch": QuerySpec("queries.event_trace:log_sketch_rows"),
+    "trace": QuerySpec("queries.event_trace:read_event_trace"),
+    "traces": QuerySpec("queries.event_trace:read_event_traces", over_network=False),
+    "get": QuerySpec("disk.stored_state:get"),
+    "scan": QuerySpec("disk.stored_state:scan", complete=True),
+    "sessions": QuerySpec("disk.stored_state:sessions", complete=True),
+    "history": QuerySpec("queries.key_operations:history", complete=True),
+    "write_counts": QuerySpec("queries.write_counts:write_counts", complete=True),
+    "activity": QuerySpec("queries.request_counts:count_requests"),
+    "batches": QuerySpec("queries.write_counts:put_batch_times", over_network=False),
+    "counts": QuerySpec("queries.shard_history:shard_change_counts", over_network=False),
+    "outline": QuerySpec("queries.move_summary:summarize_moves", over_network=False),
+    "writes": QuerySpec("queries.shard_history:shard_history", over_network=False),
+    "tokens": QuerySpec("queries.key_operations:token_names", over_network=False),
+    "access": QuerySpec("queries.key_operations:describe_access", over_network=False),
+    "replay": QuerySpec("queries.state_at_index:replay", complete=True),
+    "disk_end": QuerySpec("queries.state_at_time:disk_end", over_network=False),
+    "controllers": QuerySpec("queries.state_at_time:controllers_at", over_network=False),
+    "handovers": QuerySpec("queries.state_at_time:shard_handovers", over_network=False),
+    "group_at": QuerySpec("queries.state_at_time:group_at", over_network=False),
+    "export": QuerySpec("copies.export:export_peer", over_network=False, writes=True),
+    "import": QuerySpec("copies.export:restore_peer", over_network=False, writes=True),
+    "move": QuerySpec("copies.export:import_peer", over_network=False, writes=True),
+    "copy": QuerySpec("copies.export:copy_peer", over_network=False, writes=True),
+    "repair": QuerySpec("copies.repair:repair_peer", over_network=False, writes=True),
+    "probe": QuerySpec("disk.peer_directory:probe_records", over_network=False),
 }
 
 LOCAL_ONLY_OPTIONS = ("export", "machine")
@@ -138,7 +138,7 @@ def answer_each(*directories: Path, questions: dict[str, Row]) -> Iterable[Row]:
         yield {verb: _function_of(verb)(directory, **options) for verb, options in questions.items()}
 
 
-def answer(verb: str, options: Row, places: list[str]) -> int:
+def answer_query(verb: str, options: Row, places: list[str]) -> int:
     """Run the query `verb` with `options` on `places`, write its answer or its error to standard output, and return the
     exit code."""
     function = _function_of(verb)
@@ -149,7 +149,7 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
             _write_when_complete(objects)
         else:
             for one in objects:
-                write_object(one, checked=VERBS[verb].watches)
+                write_json_line(one, checked=VERBS[verb].watches)
     except PeerStarted as started:
         return write_error(started.message, EXIT_NOTHING_TO_READ)
     except (StoreError, CodecError) as error:
@@ -165,7 +165,7 @@ def _write_when_complete(objects: Iterable[Row]) -> None:
     with SpooledTemporaryFile(MAX_IN_MEMORY_ANSWER_BYTES, "w+", encoding="utf-8") as file:
         for one in objects:
             if "progress" in one:  # it would be useless later
-                write_object(one)
+                write_json_line(one)
             else:
                 file.write(encode_line(one))
         file.seek(0)
@@ -189,7 +189,7 @@ def answer_remote_caller(words: list[str]) -> int:
             return write_error(
                 f"--{name} names a file: it needs the peer's directory, not its address", EXIT_QUERY_REFUSED
             )
-    return answer(words[0], options, [words[2]])
+    return answer_query(words[0], options, [words[2]])
 
 
 def _parse_json_object(text: str) -> Row | None:
@@ -211,7 +211,7 @@ def main(arguments: list[str]) -> int:
     if arguments[0] == "--viewer":
         return answer_remote_caller(arguments[1:])
     verb, options, *places = arguments
-    return answer(verb, json.loads(options), places)
+    return answer_query(verb, json.loads(options), places)
 
 
 if __name__ == "__main__":

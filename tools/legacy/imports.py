@@ -78,7 +78,7 @@ def current_module_name(old: str) -> str:
     return f"shardkv.{MOVED_MODULES.get(old, old)}"
 
 
-class OldImports(MetaPathFinder, Loader):
+class OldModuleImporter(MetaPathFinder, Loader):
     """Finds and loads the old modules. It must come first in `sys.meta_path`: in a checkout Python would find our own
     folders, and load their code a second time."""
 
@@ -120,5 +120,5 @@ def _same_file(one: ModuleSpec, other: ModuleSpec) -> bool:
 
 def install() -> None:
     """Make the old names importable in this process."""
-    if not any(isinstance(finder, OldImports) for finder in sys.meta_path):
-        sys.meta_path.insert(0, OldImports())
+    if not any(isinstance(finder, OldModuleImporter) for finder in sys.meta_path):
+        sys.meta_path.insert(0, OldModuleImporter())

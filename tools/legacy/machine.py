@@ -35,7 +35,7 @@ class StateMachine(Protocol):
     def state_hash(self, txn: ReadTxn) -> bytes: ...
 
 
-def adapted(machine: Any) -> today.StateMachine:
+def adapt_if_old_machine(machine: Any) -> today.StateMachine:
     """Return `machine` with the current state machine interface, wrapping it in an adapter if it implements the old
     one."""
     found: today.StateMachine = machine

@@ -27,18 +27,18 @@ def _partition_proxy_network(proxy: Any, sides: Sequence[Iterable[str]]) -> None
             _set_link_conditions_between(proxy, side - other, other - side, proxy._CUT)
 
 
-LOCAL_CLUSTER_MEMBERS = (
+LOCAL_CLUSTER_ATTRIBUTES = (
     *("add_group", "remove_group", "down", "kill_all", "status", "running", "peer"),
     *("address", "manifest", "process", "settings", "processes", "routes", "tell"),
     *("locked", "prepare", "start_one", "wait_leaders", "leader_of"),
 )
 """The members that `ProcessCluster` inherited from `LocalCluster` in the first release."""
 
-OLD_MEMBERS_BY_CLASS: dict[str, dict[str, Callable[[Any], Any]]] = {
+OLD_ATTRIBUTES_BY_CLASS: dict[str, dict[str, Callable[[Any], Any]]] = {
     "Layout": {"retain_bases": lambda layout: layout.keep_exports},
     "ProcessCluster": {
         "clerk": lambda cluster: cluster.client,
-        **{name: attrgetter(f"_local.{name}") for name in LOCAL_CLUSTER_MEMBERS},
+        **{name: attrgetter(f"_local.{name}") for name in LOCAL_CLUSTER_ATTRIBUTES},
     },
     "Proxy": {
         "way": lambda proxy: proxy.link,
@@ -54,9 +54,9 @@ OLD_MEMBERS_BY_CLASS: dict[str, dict[str, Callable[[Any], Any]]] = {
 """For each class name, its old members, each with a function that computes it from an instance."""
 
 
-def with_old_members(cls: C) -> C:
+def with_old_attributes(cls: C) -> C:
     """Give the objects of a class their old members. `dir`, `help` and the API pages do not show them."""
-    members = OLD_MEMBERS_BY_CLASS[cls.__name__]
+    members = OLD_ATTRIBUTES_BY_CLASS[cls.__name__]
 
     def old_member(self: object, name: str) -> Any:
         return members[name](self) if name in members else object.__getattribute__(self, name)

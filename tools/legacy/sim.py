@@ -7,7 +7,7 @@ from typing import Any
 
 from shardkv.raftlog.machine import OperationOutcome, plain
 from shardkv.tools.common.cuts import Cut, links_between
-from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, adapted, decode_old_submit_reply
+from shardkv.tools.legacy.machine import OLD_SUBMIT_METHOD, adapt_if_old_machine, decode_old_submit_reply
 from shardkv.tools.testkit.sim_cluster import checks, client, faults
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, start_group
@@ -32,7 +32,7 @@ def make_group(
     world: SimWorld, machine: Callable[[], Any], peers: int = 3, *, gid: int = 1, **options: Any
 ) -> SimGroup:
     """Call `start_group` for a state machine with either the old or the current interface."""
-    return start_group(world, lambda: adapted(machine()), peers, gid=gid, **options)
+    return start_group(world, lambda: adapt_if_old_machine(machine()), peers, gid=gid, **options)
 
 
 async def make_cluster(

@@ -76,10 +76,10 @@ class OldVersionedModel(VersionedModel):
 
     def _new_search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """Create the linearizability search for one key under the old version rule."""
-        return _OldSearch(self, key, ops, steps_max)
+        return _OldVersionedSearch(self, key, ops, steps_max)
 
 
-class _OldSearch(VersionedSearch):
+class _OldVersionedSearch(VersionedSearch):
     def step(self, state: State, op: Op) -> State | Impossible:
         after = self.model._apply_known(state, op)
         return IMPOSSIBLE if after is IMPOSSIBLE else self._mask_unread_value(after)

@@ -149,7 +149,7 @@ class _TableParser:
             if self.is_plain:
                 line = line.replace("\\", "\\\\") if self.quoting == "none" else line
                 line = line.replace("\r", "\\r") if self.ends_in_lf else line  # then it ends no row
-                line = re.sub(r"(?s)\\(.?)", _unescaped, line) if "\\" in line else line
+                line = re.sub(r"(?s)\\(.?)", _rewrite_escape_for_csv, line) if "\\" in line else line
                 line += "" if self.raw[-1].endswith(("\r", "\n")) else "\n"
             yield line
 
@@ -235,7 +235,7 @@ class _TableParser:
             self.notes.muted.discard(_QUOTES_REMOVED_WARNING)
 
 
-def _unescaped(found: re.Match[str]) -> str:
+def _rewrite_escape_for_csv(found: re.Match[str]) -> str:
     if found[1] not in _BACKSLASH_ESCAPES and found[1] != "N":
         raise BadText(f"a backslash before {found[1]!r} is no escape: if backslashes are data, use --quoting none")
     return "" if found[1] == "N" else "\\" + _BACKSLASH_ESCAPES[found[1]]

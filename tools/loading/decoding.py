@@ -41,7 +41,7 @@ def decoded_lines(stream: BinaryIO, encoding: str | None, notes: InputWarnings) 
     source = _SniffingStream(stream, encoding is not None)
     lines = lines_with_endings(cast(BinaryIO, source), MAX_LINE_CHARS)
     try:
-        yield from lines if encoding is None else _recoded(lines, encoding, notes)
+        yield from lines if encoding is None else _redecode_lines(lines, encoding, notes)
     except BadLine as error:
         if name := next((name for mark, name in _COMPRESSION_BY_MAGIC.items() if source.head.startswith(mark)), ""):
             raise BadLine(f"it is compressed with {name}: unpack it, or save a spreadsheet as CSV") from None
@@ -50,7 +50,7 @@ def decoded_lines(stream: BinaryIO, encoding: str | None, notes: InputWarnings) 
         raise
 
 
-def _recoded(lines: Iterator[str], encoding: str, notes: InputWarnings) -> Iterator[str]:
+def _redecode_lines(lines: Iterator[str], encoding: str, notes: InputWarnings) -> Iterator[str]:
     for number, line in enumerate(lines, 1):
         data = line.encode("latin-1")
         try:

@@ -25,7 +25,7 @@ _HASH_RANGE_BOUNDS = [
 ]
 
 
-def check_file(read: Callable[[], Iterable[list[InputRow]]]) -> int:
+def validate_and_count_rows(read: Callable[[], Iterable[list[InputRow]]]) -> int:
     """Read all rows of a file, and return their number. Raises `BadText` for a bad row or a repeated key.
 
     Each call of `read` must yield the file's batches from its beginning.
@@ -52,7 +52,7 @@ def _check_duplicates_by_hash(read: Callable[[], Iterable[list[InputRow]]]) -> i
             file.write(hashes)
             count += len(batch)
         for repeated in _repeated_hashes(file, offsets):
-            _refuse_repeated(read(), repeated)
+            _raise_for_duplicate_key(read(), repeated)
     return count
 
 
@@ -68,7 +68,7 @@ def _repeated_hashes(file: IO[bytes], offsets: list[array[int]]) -> Iterator[set
                 yield repeated | {one for one, following in pairwise(hashes) if one == following}
 
 
-def _refuse_repeated(batches: Iterable[list[InputRow]], hashes: set[int]) -> None:
+def _raise_for_duplicate_key(batches: Iterable[list[InputRow]], hashes: set[int]) -> None:
     """Raise `BadText` for the first repeated key whose hash is in `hashes`. Return normally if those were only
     collisions between different keys."""
     lines: dict[bytes, int] = {}

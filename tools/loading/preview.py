@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from shardkv.client.api import Client
 from shardkv.client.expiry_scan import CLOCK_TOLERANCE_MS
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.errors import KvError, NoKey
 from shardkv.tools.loading.rows import InputRow
 from shardkv.wire.replies import Row, Versioned
@@ -51,7 +51,7 @@ class Preview:
                 else:
                     self.overwritten += 1
                     self.show_row(Row(key, *found))
-            changes = await call_each(same_value, lambda key: self._expiry_change(kv, key, rows[key][3]))
+            changes = await call_each_concurrently(same_value, lambda key: self._expiry_change(kv, key, rows[key][3]))
             for key, change in changes.items():
                 if isinstance(change, KvError):  # it may have expired just now
                     self._record_missing_key(key, change)

@@ -10,7 +10,7 @@ from typing import BinaryIO
 from shardkv.tools.common.json_rows import parse_row
 from shardkv.tools.loading.csv_rows import KeyValueColumnNames, csv_rows
 from shardkv.tools.loading.decoding import decoded_lines
-from shardkv.tools.loading.rows import BLANK_CHARACTERS, InputRow, InputWarnings, batches_of
+from shardkv.tools.loading.rows import BLANK_CHARACTERS, InputRow, InputWarnings, validate_and_batch
 from shardkv.user_files import BadText
 
 
@@ -27,7 +27,7 @@ def read_batches(
     `OSError`.
     """
     lines = decoded_lines(stream, encoding, notes)
-    number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_empty(line)), (0, ""))
+    number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_blank_line(line)), (0, ""))
     if not first:
         return
     lines, sign = chain([first], lines), first.lstrip(BLANK_CHARACTERS)[0]
@@ -38,10 +38,10 @@ def read_batches(
     if sign == "{" and (quoting or columns != KeyValueColumnNames()):
         raise BadText(f"line {number}: this is JSON, and --key-column, --value-column and --quoting are only for CSV")
     if sign == "{":
-        yield from batches_of(_json_rows(lines, number))
+        yield from validate_and_batch(_json_rows(lines, number))
     else:
         lines = _warn_if_truncated(lines, number, not stream.seekable(), notes)
-        yield from batches_of(csv_rows(lines, number, columns, quoting, notes))
+        yield from validate_and_batch(csv_rows(lines, number, columns, quoting, notes))
 
 
 def _warn_if_truncated(lines: Iterator[str], first: int, is_pipe: bool, notes: InputWarnings) -> Iterator[str]:
@@ -54,14 +54,14 @@ def _warn_if_truncated(lines: Iterator[str], first: int, is_pipe: bool, notes: I
         if line[-1] in "\r\n":
             yield line
         else:
-            if is_pipe and not _is_empty(line):
+            if is_pipe and not _is_blank_line(line):
                 notes.add(number, "the input ends without a line break: check that its last row is complete")
-            if line[-1] == "\x1a" and not _is_empty(line):
+            if line[-1] == "\x1a" and not _is_blank_line(line):
                 notes.add(number, "the Ctrl-Z at the end is dropped: to keep it, add a line break")
             yield line.removesuffix("\x1a")
 
 
-def _is_empty(line: str) -> bool:
+def _is_blank_line(line: str) -> bool:
     return not line.strip(BLANK_CHARACTERS)
 
 

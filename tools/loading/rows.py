@@ -43,7 +43,7 @@ class InputWarnings:
         ]
 
 
-def batches_of(rows: Iterable[InputRow]) -> Iterator[list[InputRow]]:
+def validate_and_batch(rows: Iterable[InputRow]) -> Iterator[list[InputRow]]:
     """Validate `rows`, and yield them in batches. Raises `BadText` for a key or value that is too long, or an
     implausible expiry."""
     batch: list[InputRow] = []

@@ -16,7 +16,7 @@ from shardkv.wire.protocol import Check, SetStep, Step, Transact
 
 
 @dataclass
-class Counts:
+class LoadRowCounts:
     """The numbers of rows that a load has written or skipped so far."""
 
     written: int = 0
@@ -46,7 +46,7 @@ class Writer:
     keep_existing: bool = False
     skip_locks: bool = False
     preview: Preview | None = None
-    counts: Counts = field(default_factory=Counts)
+    counts: LoadRowCounts = field(default_factory=LoadRowCounts)
 
     async def write(self, kv: Client, batch: list[InputRow]) -> None:
         """Write the rows of `batch`, with the same effect as writing them one by one in order, and update `counts`.

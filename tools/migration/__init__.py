@@ -41,7 +41,7 @@ from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import is_locked
 from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings
-from shardkv.tools.migration.new_peers import verify, write_peers
+from shardkv.tools.migration.new_peers import verify_new_peers, write_peers
 from shardkv.tools.migration.old_cluster import read_cluster
 from shardkv.tools.migration.old_settings import (
     data_directories,
@@ -70,13 +70,13 @@ def migrate(folder: Path, tell: ProgressCallback, *, accept_loss: bool = False) 
         elif not needs_migration(folder):
             return [f"{folder}: its upgrade is finished"]
         else:
-            _keep_stopped(stack, folder)
+            _lock_peer_directories(stack, folder)
             stack.callback(_roll_back, folder)
             _build_new_data_in_work_dir(folder, tell, accept_loss)
             if (manifest := read_old_manifest(folder)) is not None:  # again, since reading may have taken hours
-                _refuse_listening(folder, manifest)
+                _check_no_peer_listens(folder, manifest)
             _commit(folder)
-        return _put_in_place(folder)
+        return _install_migrated_data(folder)
 
 
 def _is_committed(folder: Path) -> bool:
@@ -85,7 +85,7 @@ def _is_committed(folder: Path) -> bool:
     ).exists()
 
 
-def _keep_stopped(stack: ExitStack, folder: Path) -> None:
+def _lock_peer_directories(stack: ExitStack, folder: Path) -> None:
     """Lock the peers' directories so that no peer can start until `stack` is closed. Raises `ClusterError` if one is
     running."""
     for directory in peer_paths(folder):
@@ -100,7 +100,7 @@ def _keep_stopped(stack: ExitStack, folder: Path) -> None:
             raise ClusterError(f"{directory.name} is running: stop all peers first, with the release that started them")
 
 
-def _refuse_listening(folder: Path, manifest: Manifest) -> None:
+def _check_no_peer_listens(folder: Path, manifest: Manifest) -> None:
     """Raise `ClusterError` if anything listens at a peer's address. The directories may be copies from other machines,
     where the peers are still accepting writes."""
     for address, name in known_addresses(folder, manifest).items():
@@ -127,7 +127,7 @@ def _build_new_data_in_work_dir(folder: Path, tell: ProgressCallback, accept_los
     """Build WORK/new and WORK/result, and create an empty WORK/old. The old data is not changed."""
     manifest = read_old_manifest(folder)
     directories = [path for path in peer_paths(folder) if path.is_dir()]
-    _check_folder(folder, manifest, directories)
+    _check_can_migrate(folder, manifest, directories)
     work, new = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "new"
     for path in (work, work / "old", new):
         with chown_new_paths_like_parent(path):
@@ -145,7 +145,7 @@ def _build_new_data_in_work_dir(folder: Path, tell: ProgressCallback, accept_los
                 )
             manifest = with_groups_from_data(manifest, old)
             write_peers(new, manifest, old, tell)
-        verify(new, manifest, old.totals, tell)
+        verify_new_peers(new, manifest, old.totals, tell)
         lines = [f"{folder}: {old.totals.rows} keys and {len(old.history)} configurations are migrated and verified"]
         lines += [f"writes may be lost: {doubt}" for doubt in old.doubts]
     write_manifest(new, manifest)
@@ -155,7 +155,7 @@ def _build_new_data_in_work_dir(folder: Path, tell: ProgressCallback, accept_los
     write_durably(work / "result", "\n".join([*lines, *_next_steps(folder, manifest)]))
 
 
-def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Path]) -> None:
+def _check_can_migrate(folder: Path, manifest: Manifest | None, directories: list[Path]) -> None:
     """Raise `ClusterError` if a peer has the current format, is still listening, or has its data elsewhere, or if
     `folder` has only a copy of the manifest."""
     for directory in directories:
@@ -172,7 +172,7 @@ def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Pat
             f"{folder} has only a copy of {MANIFEST_FILE}: upgrade the folder with the files of all peers, and copy "
             f"{MANIFEST_FILE} and {TOKEN_FILE} from there"
         )
-    _refuse_listening(folder, manifest)
+    _check_no_peer_listens(folder, manifest)
     _refuse_data_elsewhere(folder, directories)
 
 
@@ -245,7 +245,7 @@ def _roll_back(folder: Path) -> None:
     sync_directory(folder)
 
 
-def _put_in_place(folder: Path) -> list[str]:
+def _install_migrated_data(folder: Path) -> list[str]:
     work = folder / MIGRATION_WORK_DIR_NAME
     _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == MANIFEST_FILE, path.is_file())), folder)
     lines = (work / "result").read_text(encoding="utf-8").splitlines()

@@ -145,7 +145,7 @@ def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: ProgressCa
                 peer.finish()
 
 
-def verify(new: Path, manifest: Manifest, wanted: RowCountAndHash, tell: ProgressCallback) -> None:
+def verify_new_peers(new: Path, manifest: Manifest, wanted: RowCountAndHash, tell: ProgressCallback) -> None:
     """Read back the peers in the folder `new`. Raise `ClusterError` unless they are intact and their row count and hash
     equal `wanted`."""
     groups: dict[int, set[RowCountAndHash]] = {}

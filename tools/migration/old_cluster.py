@@ -114,8 +114,8 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
 
 
 def _read_log(txn: ReadTxn) -> _OldLog:
-    hard = storage.read_hard(txn)
-    base, membership = storage.read_base(txn)
+    hard = storage.read_hard_state(txn)
+    base, membership = storage.read_log_base(txn)
     last = base
     for entry in storage.read_entries(txn):
         if entry.id.index != last.index + 1 or entry.id.term < last.term:
@@ -221,8 +221,8 @@ def read_cluster(
     groups = {0: _read_group(0, peers[0], None)}
     history, running = _read_configurations(groups[0].shards.get(0, OldShard()))
     configs = [past.config for past in (*history[-1:], *running)]
-    shards = _count_shards(peers, configs, manifest)
-    # No change has finished, but `_newest_copy` needs a current configuration.
+    shards = _determine_shard_count(peers, configs, manifest)
+    # No change has finished, but `_newest_shard_copy` needs a current configuration.
     if not history:
         configs = [ShardConfig.initial(shards), *configs]
 
@@ -238,7 +238,7 @@ def read_cluster(
 
     # A group that has left the configuration may be incomplete without harm.
     doubts = [groups[gid].doubt for gid in sorted(needed) if groups[gid].doubt]
-    chosen = [_newest_copy(number, groups, configs) for number in range(shards)]
+    chosen = [_newest_shard_copy(number, groups, configs) for number in range(shards)]
     if lost := [str(number) for number, (_, sure) in enumerate(chosen) if not sure]:
         doubts.append(f"the newest copy of these shards is not here: {', '.join(lost)}")
     # The controllers' store was either a single server or a Raft group.
@@ -279,7 +279,9 @@ def _group_sizes(groups: Mapping[int, _OldGroup], configs: list[ShardConfig]) ->
     return configured | {gid: group.size or configured.get(gid, 1) for gid, group in groups.items()}
 
 
-def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig], manifest: Manifest | None) -> int:
+def _determine_shard_count(
+    peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig], manifest: Manifest | None
+) -> int:
     """Return the cluster's number of shards, preferring the stored data to the manifest. Raise `ClusterError` rather
     than guess, because a wrong number would leave keys out."""
     counts = {len(config.shards): "the configuration" for config in configs}
@@ -323,7 +325,9 @@ def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastCo
     return pasts[:current], pasts[current:]
 
 
-def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[ShardConfig]) -> tuple[OldShard, bool]:
+def _newest_shard_copy(
+    number: int, groups: Mapping[int, _OldGroup], configs: list[ShardConfig]
+) -> tuple[OldShard, bool]:
     """Return the copy of shard `number` to migrate, and whether it is certainly the newest, since exports may date from
     different times. `configs` holds the current configuration, and the next one if a change was running."""
     copies = {gid: group.shards[number] for gid, group in groups.items() if gid and number in group.shards}

@@ -8,7 +8,7 @@ from pathlib import Path
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import (
     MANIFEST_FILE,
-    PEER_PATTERN,
+    PEER_NAME_GLOB,
     SECRET_FILE,
     TOKEN_FILE,
     parse_peer_name,
@@ -19,8 +19,8 @@ from shardkv.raftlog.net.address import Address, address_text, is_loopback, pars
 from shardkv.tools.cluster.files.settings import (
     CLUSTER_ID_BYTES,
     CONFIG_STORE_KINDS,
-    MAX_EXPORTS,
     MAX_GROUP_PEERS,
+    MAX_KEPT_EXPORTS,
     SETTINGS_FORMAT,
     GroupSpec,
     Manifest,
@@ -40,7 +40,7 @@ from shardkv.tools.migration.old_rules import (
 def peer_paths(folder: Path, suffix: str = "") -> list[Path]:
     """Return the paths in `folder` that are named after peers: their directories, or their settings files if `suffix`
     is ".toml"."""
-    return sorted(path for path in folder.glob(PEER_PATTERN) if path.suffix == suffix and parse_peer_name(path.stem))
+    return sorted(path for path in folder.glob(PEER_NAME_GLOB) if path.suffix == suffix and parse_peer_name(path.stem))
 
 
 def read_old_manifest(folder: Path) -> Manifest | None:
@@ -80,7 +80,7 @@ def read_old_manifest(folder: Path) -> Manifest | None:
         published=found.boolean("published", False),
         join=found.boolean("join", True),
         lease_reads=found.boolean("lease_reads", False),
-        keep_exports=_read_exports_to_keep(found, 0),
+        keep_exports=_read_keep_exports_setting(found, 0),
         secret=read_token(folder / SECRET_FILE) or new_token(encrypt),
         token=read_token(folder / TOKEN_FILE) or replace(operator_token_for_new_cluster(), encrypt=encrypt),
     )
@@ -113,8 +113,8 @@ def data_directories(folder: Path) -> dict[str, Path]:
     return {path.stem: folder / TomlTable.read(path).text("data") for path in peer_paths(folder, ".toml")}
 
 
-def _read_exports_to_keep(found: TomlTable, default: int) -> int:
-    return found.integer("retain_bases" if "retain_bases" in found else "keep_exports", 0, MAX_EXPORTS, default)
+def _read_keep_exports_setting(found: TomlTable, default: int) -> int:
+    return found.integer("retain_bases" if "retain_bases" in found else "keep_exports", 0, MAX_KEPT_EXPORTS, default)
 
 
 def with_groups_from_data(manifest: Manifest | None, old: OldCluster) -> Manifest:
@@ -156,7 +156,7 @@ def migrated_peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int
         controllers=old.addresses("controllers"),
         routes=old.routes("routes"),
         lease_reads=old.boolean("lease_reads", False),
-        keep_exports=_read_exports_to_keep(old, 0),
+        keep_exports=_read_keep_exports_setting(old, 0),
     )
     if settings.cert is None and settings.secret is not None and not is_loopback(settings.listen[0]):
         return replace(settings, secret=replace(settings.secret, encrypt=False))

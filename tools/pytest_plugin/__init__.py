@@ -22,15 +22,19 @@ from typing import Any
 import pytest
 
 from shardkv.tools.pytest_plugin.bytecode import use_installed_bytecode
-from shardkv.tools.pytest_plugin.failure_pages import add_failure_pages, cancel_pytest_timeout, save_failure_for_page
+from shardkv.tools.pytest_plugin.failure_pages import (
+    cancel_pytest_timeout,
+    register_failure_pages_plugin,
+    save_failure_for_page,
+)
 from shardkv.tools.pytest_plugin.fixtures import FIXTURE_NAMES, add_fixtures
 from shardkv.tools.pytest_plugin.fixtures import shardkv_both as shardkv_both
 from shardkv.tools.pytest_plugin.fixtures import shardkv_cluster as shardkv_cluster
 from shardkv.tools.pytest_plugin.fixtures import shardkv_seed as shardkv_seed
 from shardkv.tools.pytest_plugin.fixtures import shardkv_sim as shardkv_sim
 from shardkv.tools.pytest_plugin.fixtures import world as world
-from shardkv.tools.pytest_plugin.items import is_simulated, seed_id, state_if_any, uses_fixture
-from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_of, seeds_to_run
+from shardkv.tools.pytest_plugin.items import format_seed_param_id, is_simulated, state_if_any, uses_fixture
+from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_to_parametrize, selected_seeds
 from shardkv.tools.pytest_plugin.replay import is_soft_failure
 
 pytest_plugins = (
@@ -74,7 +78,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the markers, and the plugin that writes pages."""
-    add_failure_pages(config)
+    register_failure_pages_plugin(config)
     config.addinivalue_line(
         "markers",
         "sim_cluster_sweep(*peers_or_groups, points='*', most=100, down_s=0): rerun a test for each crash of its cluster",
@@ -97,7 +101,7 @@ def pytest_report_collectionfinish(config: pytest.Config, items: list[pytest.Ite
     """Say which seeds are used, if there are simulated tests."""
     if not any(map(is_simulated, items)) or config.option.verbose < 0:
         return []
-    seeds = seeds_of(config)
+    seeds = selected_seeds(config)
     which = f"seed {seeds[0]}" if len(seeds) == 1 else f"seeds {seeds[0]}-{seeds[-1]}"
     return [f"shardkv: simulated tests with {which}"]
 
@@ -106,8 +110,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Make one test per seed of each simulated test, if there are several seeds. `real_and_sim` does that for tests
     with `shardkv_both`."""
     test = metafunc.definition
-    if is_simulated(test) and not uses_fixture(test, "shardkv_both") and (seeds := seeds_to_run(metafunc)):
-        metafunc.parametrize("shardkv_seed", seeds, ids=[seed_id(seed) for seed in seeds], indirect=True)
+    if is_simulated(test) and not uses_fixture(test, "shardkv_both") and (seeds := seeds_to_parametrize(metafunc)):
+        metafunc.parametrize("shardkv_seed", seeds, ids=[format_seed_param_id(seed) for seed in seeds], indirect=True)
 
 
 @pytest.hookimpl(hookwrapper=True)

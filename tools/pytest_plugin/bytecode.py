@@ -14,7 +14,7 @@ from types import ModuleType
 import pytest
 
 
-class _SkipRewriting:
+class _SkipAssertRewriteFinder:
     """An import finder that passes shardkv's modules to the finders behind pytest's, so other import hooks still
     work."""
 
@@ -44,6 +44,6 @@ def use_installed_bytecode(config: pytest.Config) -> None:
     """Keep pytest from rewriting shardkv's modules, except those of this plugin, until this run ends."""
     places = [place for place, finder in enumerate(sys.meta_path) if _is_assertion_rewriter(finder)]
     if places:  # there is none with --assert=plain
-        ours = _SkipRewriting()
+        ours = _SkipAssertRewriteFinder()
         sys.meta_path.insert(places[0], ours)
         config.add_cleanup(ours.remove)

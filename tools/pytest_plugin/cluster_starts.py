@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-BOTH_FIXTURE_NAME = "shardkv_both"
+REAL_AND_SIM_FIXTURE_NAME = "shardkv_both"
 
 
 class _NamesReadAndCalled(NamedTuple):
@@ -33,7 +33,7 @@ def cluster_starters(functions: Mapping[str, Iterable[Any]], run_in_trio: Collec
     """
     names = {name: _names_in(bodies) for name, bodies in functions.items()}
     called = {name for used in names.values() for name in used.called}
-    factories = {BOTH_FIXTURE_NAME}
+    factories = {REAL_AND_SIM_FIXTURE_NAME}
     starters: set[str] = set()
     for name, used in names.items():
         if used.read & factories:
@@ -48,7 +48,7 @@ def _names_in(functions: Iterable[Any]) -> _NamesReadAndCalled:
     """Return the names in the bodies of these functions."""
     names = _NamesReadAndCalled(set(), set(), set())
     for definition in filter(None, map(_parse_function, functions)):
-        names.entered.update(_async_with_function_names(definition))
+        names.entered.update(_entered_context_manager_names(definition))
         for node in ast.walk(definition):
             match node:
                 case ast.Name(id=name, ctx=ast.Load()):
@@ -60,7 +60,7 @@ def _names_in(functions: Iterable[Any]) -> _NamesReadAndCalled:
     return names
 
 
-def _async_with_function_names(parent: ast.AST) -> Iterator[str]:
+def _entered_context_manager_names(parent: ast.AST) -> Iterator[str]:
     """Yield each `name` of `with name(...)`, `async with name(...)` or `enter_async_context(name(...))`, but not from
     nested functions."""
     for node in ast.iter_child_nodes(parent):
@@ -71,7 +71,7 @@ def _async_with_function_names(parent: ast.AST) -> Iterator[str]:
                 yield name
             case ast.Call(func=ast.Attribute(attr="enter_async_context"), args=[ast.Call(func=ast.Name(id=name))]):
                 yield name
-        yield from _async_with_function_names(node)
+        yield from _entered_context_manager_names(node)
 
 
 def _parse_function(function: Any) -> ast.AST | None:

@@ -21,8 +21,8 @@ from shardkv.tools.pytest_plugin.items import (
     state_of,
     uses_fixture,
 )
-from shardkv.tools.pytest_plugin.options import option_name, option_value
-from shardkv.tools.pytest_plugin.replay import replay, reporting_interruption
+from shardkv.tools.pytest_plugin.options import available_option_name, option_value
+from shardkv.tools.pytest_plugin.replay import reporting_sweep_on_ctrl_c, rerun_unreported
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
@@ -102,7 +102,7 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
 
     def test(run: PointSweepRun) -> RunOutcome:
         state.cluster_run = run
-        outcome, report = replay(item, progress)
+        outcome, report = rerun_unreported(item, progress)
         if report is not None:
             reports[run] = report
         return outcome
@@ -110,7 +110,10 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
     if option_value(item.config, "--sim-points") == "all":
         sweep.most = sweep.most_failures = None
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
-    with reporting_interruption(item, sweep, lambda: _failure_lines(item, sweep)), ProgressLine(item.name) as progress:
+    with (
+        reporting_sweep_on_ctrl_c(item, sweep, lambda: _failure_lines(item, sweep)),
+        ProgressLine(item.name) as progress,
+    ):
         sweep.run(test)
     verdict = SweepVerdict(sweep.summary(), sweep.problem, _failure_lines(item, sweep))
     state.cluster_run = PointSweepRun()
@@ -123,7 +126,7 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
     elif sweep.first.error or sweep.first.skipped:
         verdict.fails_in = str(next(iter(reports.values())).when)
     if sweep.is_sample:
-        verdict.summary += f"; for all: {option_name(item.config, '--sim-points')} all"
+        verdict.summary += f"; for all: {available_option_name(item.config, '--sim-points')} all"
     return verdict
 
 

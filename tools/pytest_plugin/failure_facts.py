@@ -19,7 +19,7 @@ from shardkv.places import SECRET_FILE, TOKEN_FILE
 from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_PATTERN
 from shardkv.tools.common.cleanup_steps import first_cleanup_step
 from shardkv.tools.common.failed_test import FailedTest
-from shardkv.tools.common.failure_page import FailureMoment, show_failure
+from shardkv.tools.common.failure_page import FailureMoment, page_with_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.pytest_plugin.items import PageSubject, file_of, repro_command
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, write_private
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 
 MAX_ERROR_MESSAGE_CHARS = 6000
-EXCERPT_LINES = 3
+SOURCE_EXCERPT_LINES = 3
 MAX_EXCERPT_LINE_CHARS = 200
 SECRET_FRAGMENT_DIGITS = 8
 """The number of consecutive digits of a token that count as a leak and are redacted. pytest shortens a long value to a
@@ -80,15 +80,15 @@ def prepare_page(
     or world in memory. If there are several clusters, the page shows the one that the test acted on last."""
     clusters = [cluster for subject in subjects if (cluster := subject.cluster()) is not None]
     error = call.excinfo.value if call.excinfo is not None else None
-    errors = [] if error is None else _chain_to_first_leaf(error)
+    errors = [] if error is None else _exception_path_to_first_leaf(error)
     message = report.longreprtext if error is None else _message_of(error)
     secrets = TokenRedactor([folder for folder, record, _ in clusters if not record.is_virtual], message)
-    test = _failed_test(item, error, secrets.hide(message), subjects[-1])
-    draw: Callable[[], Page] = partial(show_failure, Page("", []), test, "no cluster", [], FailureMoment(0))
+    test = _make_failed_test_record(item, error, secrets.hide(message), subjects[-1])
+    draw: Callable[[], Page] = partial(page_with_failure, Page("", []), test, "no cluster", [], FailureMoment(0))
     if (world := subjects[-1].world) is not None:
-        from shardkv.tools.pytest_plugin.network_page import failure_page
+        from shardkv.tools.pytest_plugin.network_page import build_world_failure_page
 
-        page = failure_page(test, errors, world, subjects[-1].sweep_run)
+        page = build_world_failure_page(test, errors, world, subjects[-1].sweep_run)
         draw = lambda: page  # noqa: E731
     last_step_ms = 0.0
     for number, (folder, record, lines) in enumerate(clusters, 1):
@@ -106,7 +106,7 @@ def prepare_page(
 
 
 def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) -> Page:
-    from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
+    from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
     from shardkv.tools.inspect.verdict.run_checks import judge
     from shardkv.tools.testkit.harness.disk_verdict import was_injected
 
@@ -116,12 +116,12 @@ def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) 
     faults = [finding for finding in verdict.findings if finding.severity == "fault"]
     injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, calls)}
     accidents = tuple(one for one in verdict.incidents if (one.finding, one.peers) not in injected)
-    return VerdictWithMassWrites(replace(verdict, incidents=accidents), traces_of(verdict)).page(
+    return VerdictWithMassWrites(replace(verdict, incidents=accidents), read_peer_traces(verdict)).page(
         record=record, hide=secrets.hide
     )
 
 
-def _chain_to_first_leaf(error: BaseException) -> list[BaseException]:
+def _exception_path_to_first_leaf(error: BaseException) -> list[BaseException]:
     """Return the exception groups around the first plain error, from the outside in, and then that error."""
     chain = [error]
     while isinstance(chain[-1], BaseExceptionGroup):
@@ -134,14 +134,16 @@ def _message_of(error: BaseException) -> str:
     from shardkv.errors import flatten_exception_group
 
     first, *others = flatten_exception_group(error)
-    notes = [str(note) for one in _chain_to_first_leaf(error) for note in getattr(one, "__notes__", ())]
+    notes = [str(note) for one in _exception_path_to_first_leaf(error) for note in getattr(one, "__notes__", ())]
     return "\n".join([str(first), *notes, *(f"Also raised: {other!r}" for other in others)])
 
 
-def _failed_test(item: pytest.Item, error: BaseException | None, message: str, subject: PageSubject) -> FailedTest:
+def _make_failed_test_record(
+    item: pytest.Item, error: BaseException | None, message: str, subject: PageSubject
+) -> FailedTest:
     if len(message) > MAX_ERROR_MESSAGE_CHARS:  # the end of a traceback says the most
         message = f"{message[: MAX_ERROR_MESSAGE_CHARS // 2]}\n...\n{message[-MAX_ERROR_MESSAGE_CHARS // 2 :]}"
-    chain = [] if error is None else _chain_to_first_leaf(error)
+    chain = [] if error is None else _exception_path_to_first_leaf(error)
     frames = [frame for one in chain for frame in walk_tb(one.__traceback__)]
     # A bug of a simulated peer does not pass through the test, but cancels it.
     in_test = _innermost_frame_in_test_file(item, subject.interrupted_at()) or _innermost_frame_in_test_file(
@@ -155,7 +157,7 @@ def _failed_test(item: pytest.Item, error: BaseException | None, message: str, s
         re.sub(r"\x1b\[[0-9;]*m", "", message),  # pytest colours the differences for a terminal
         repro_command(item, subject.seed),
         source,
-        _excerpt(*in_test) if in_test else "",
+        _source_excerpt(*in_test) if in_test else "",
         "" if raised_at == source else raised_at,
     )
 
@@ -184,9 +186,9 @@ def _file_and_line(frame: tuple[FrameType, int]) -> str:
     return f"{Path(frame[0].f_code.co_filename).name}:{frame[1]}"
 
 
-def _excerpt(frame: FrameType, number: int) -> str:
+def _source_excerpt(frame: FrameType, number: int) -> str:
     """Return the last few source lines of the frame's function up to line `number`, with line numbers."""
-    numbers = range(max(number - EXCERPT_LINES + 1, frame.f_code.co_firstlineno), number + 1)
+    numbers = range(max(number - SOURCE_EXCERPT_LINES + 1, frame.f_code.co_firstlineno), number + 1)
     code = dedent(
         "\n".join(linecache.getline(frame.f_code.co_filename, at).rstrip()[:MAX_EXCERPT_LINE_CHARS] for at in numbers)
     )

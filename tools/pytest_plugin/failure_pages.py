@@ -43,7 +43,7 @@ class _TooSlow(BaseException):
     for damage."""
 
 
-def add_failure_pages(config: pytest.Config) -> None:
+def register_failure_pages_plugin(config: pytest.Config) -> None:
     """Register the plugin that draws and writes the pages of this run."""
     config.pluginmanager.register(_FailurePages(config), _PLUGIN_NAME)
 

@@ -18,10 +18,10 @@ from shardkv.tools.pytest_plugin.items import (
     format_repro_hint,
     real_or_sim_case,
     state_of,
-    time_limit_of,
+    virtual_time_limit_s,
     why_shardkv_both_is_unusable,
 )
-from shardkv.tools.pytest_plugin.options import option_value, seeds_of
+from shardkv.tools.pytest_plugin.options import option_value, selected_seeds
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
@@ -42,7 +42,7 @@ def shardkv_seed(request: pytest.FixtureRequest) -> int:
         return int(marker.args[0])
     if (seed := real_or_sim_case(request.node).seed) is not None:
         return seed
-    return int(getattr(request, "param", seeds_of(request.config)[0]))
+    return int(getattr(request, "param", selected_seeds(request.config)[0]))
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[S
         text = "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
         pytest.fail(text, False)
     item = request.node
-    simulation = Simulation(shardkv_seed, time_limit_of(item))
+    simulation = Simulation(shardkv_seed, virtual_time_limit_s(item))
     state_of(item).notes.append(lambda: [*simulation._story(), format_repro_hint(item, shardkv_seed)])
     state_of(item).audits.append(lambda: simulation._audit)
     state_of(item).remarks.append(lambda: _cluster_remarks(simulation._world))
@@ -70,7 +70,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
     made: list[ProcessCluster] = []
-    seed = seeds_of(request.config)[0]
+    seed = selected_seeds(request.config)[0]
     state_of(request.node).page_subjects.append(PageSubject(seed))
 
     def make(*, machine: type[StateMachine] | None = None, **layout: Any) -> ProcessCluster:
@@ -106,7 +106,7 @@ def shardkv_both(
     if why := why_shardkv_both_is_unusable(item):
         pytest.fail(why, False)
     _require_supported_trio_version()
-    _start_fork_server(real_or_sim_case(item).kind)
+    _preload_fork_server(real_or_sim_case(item).kind)
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
 
     factory = state.factory = ClusterFactory()
@@ -154,15 +154,15 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
             cluster_world._check_faults()
 
 
-def _start_fork_server(half: str) -> None:
+def _preload_fork_server(half: str) -> None:
     """Let the fork server import what this half of a test needs, while this process imports the test kit."""
-    from shardkv.tools.cluster.fork_server import fork_server, preload_peer_modules
+    from shardkv.tools.cluster.fork_server import get_or_start_fork_server, preload_peer_modules
 
     with suppress(OSError):  # the call that needs the server tries again, and reports the error
         if half == "real":
             preload_peer_modules()
         elif sys.platform in ("linux", "darwin"):  # simulated peers need no process, but the check of their disks does
-            fork_server().load("shardkv.tools.inspect.verbs", "shardkv.tools.inspect.disk.verify").close()
+            get_or_start_fork_server().load("shardkv.tools.inspect.verbs", "shardkv.tools.inspect.disk.verify").close()
 
 
 def _real_cluster_audit_results(factory: ClusterFactory) -> AuditResults | None:
@@ -175,7 +175,7 @@ def _new_world(item: pytest.Item, seed: int) -> World:
     from shardkv.tools.testkit.world import World
 
     state = state_of(item)
-    plan, limit_s = state.plan or (_fault_plan_from_marker(item), time_limit_of(item))
+    plan, limit_s = state.plan or (_fault_plan_from_marker(item), virtual_time_limit_s(item))
     made = state.world = World(seed, limit_s=limit_s, plan=plan, strict=option_value(item.config, "--sim-strict"))
     state.audits.append(lambda: getattr(made._cluster_state, "_audit", None))
     if state.sweep_run is not None:

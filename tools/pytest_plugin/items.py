@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardkv import shell
 from shardkv.tools.legacy.names import child_options_for_old_imports
-from shardkv.tools.pytest_plugin.options import DEFAULT_VIRTUAL_LIMIT_S, option_name, option_value
+from shardkv.tools.pytest_plugin.options import DEFAULT_VIRTUAL_LIMIT_S, available_option_name, option_value
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -173,7 +173,7 @@ def file_of(item: Any) -> Path:
     return Path(item.path if hasattr(item, "path") else item.fspath)
 
 
-def time_limit_of(item: pytest.Item) -> float:
+def virtual_time_limit_s(item: pytest.Item) -> float:
     """Return the test's limit of virtual time in seconds: from `--sim-limit`, its `sim_limit` marker, or the
     default."""
     if (limit := option_value(item.config, "--sim-limit")) is not None:
@@ -204,30 +204,35 @@ def repro_argv(item: pytest.Item, seed: int, points: str = "") -> list[str]:
     path = os.path.relpath(file_of(item), config.invocation_params.dir)
     path = f"./{path}" if path.startswith(("-", "@")) else path  # or pytest reads it as an option, or a file of options
     name = str(item.nodeid).partition("::")[2]
-    words = ["pytest", f"{path}::{strip_seed_from_test_name(name, seed)}", option_name(config, "--sim-seed"), str(seed)]
+    words = [
+        "pytest",
+        f"{path}::{strip_seed_from_test_name(name, seed)}",
+        available_option_name(config, "--sim-seed"),
+        str(seed),
+    ]
     if (limit := option_value(config, "--sim-limit")) is not None:
-        words += [option_name(config, "--sim-limit"), f"{limit:g}"]
+        words += [available_option_name(config, "--sim-limit"), f"{limit:g}"]
     if option_value(config, "--sim-strict"):
-        words.append(option_name(config, "--sim-strict"))
+        words.append(available_option_name(config, "--sim-strict"))
     if (sweep_run := state_of(item).sweep_run) is not None and (
         points := points or str(sweep_run) or option_value(config, "--sim-points")
     ):
-        words += [option_name(config, "--sim-points"), points]
+        words += [available_option_name(config, "--sim-points"), points]
     elif (run := state_of(item).cluster_run) is not None and run.crash is not None:
-        words += [option_name(config, "--sim-crash"), str(run.crash)]
+        words += [available_option_name(config, "--sim-crash"), str(run.crash)]
     elif run is not None and points:
-        words += [option_name(config, "--sim-points"), points]
+        words += [available_option_name(config, "--sim-points"), points]
     return [*words, *child_options_for_old_imports("-p")]
 
 
-def seed_id(seed: int) -> str:
+def format_seed_param_id(seed: int) -> str:
     """Return the part of a test's id that names its seed, such as "seed=3"."""
     return f"seed={seed}"
 
 
 def strip_seed_from_test_name(name: str, seed: int) -> str:
     """Return the test `name` without the part for `seed`, which is its name when only one seed is run."""
-    ours = seed_id(seed)
+    ours = format_seed_param_id(seed)
     for with_it, without in ((f"[{ours}]", ""), (f"[{ours}-", "["), (f"-{ours}]", "]"), (f"-{ours}-", "-")):
         if with_it in name:
             return name.replace(with_it, without, 1)

@@ -16,7 +16,7 @@ from shardkv.tools.common.failure_page import (
     EVENTS_TAB,
     STEP_SPAN_KINDS,
     FailureMoment,
-    show_failure,
+    page_with_failure,
     step_lanes,
 )
 from shardkv.tools.common.page import COLOUR_BAD, Axis, Grid, Lane, Lanes, Page, Span, SpanKind
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world import Host, World
     from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
-Event = tuple[str, float, str, str, bytes]
+TraceEvent = tuple[str, float, str, str, bytes]
 """What a world's trace logs: kind, time, source, target, data. A note has its text as the source, and no target."""
 
 LAST_STEPS_SHOWN = 3
@@ -43,14 +43,16 @@ HOST_SPAN_KINDS = (
 )
 
 
-def render_sim_events_page(test: str, world: World, events: Sequence[Event]) -> str:
+def render_sim_events_page(test: str, world: World, events: Sequence[TraceEvent]) -> str:
     """Return the page of `--sim-events`, as text. `events` are those of the world's trace."""
     axis = Axis(0.0, max(world.now(), 0.001), unit="s")
     chart = Lanes("Hosts", _host_lanes(world, events, world.now()), HOST_SPAN_KINDS, axis, timed=True)
     return Page(test, [chart, _event_table("What happened", events)], world.report()[0]).html()
 
 
-def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World, sweep_run: SweepRun | None) -> Page:
+def build_world_failure_page(
+    test: FailedTest, errors: Sequence[BaseException], world: World, sweep_run: SweepRun | None
+) -> Page:
     """Return the page of a test that has failed with the `errors`. It has all notes, but only the last packets, which a
     world keeps anyway."""
     end_s, note_count = world._at_end or (world.now(), len(world._story))
@@ -69,7 +71,7 @@ def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World
     states = {host: state for host, state in states.items() if state != "up"}
     latest = [(kind, at_s, source, target, data) for at_s, kind, source, target, data in world._trace.latest]
     packets = [packet for packet in latest if packet[1] <= end_s]
-    events: list[Event] = [*packets, *(("note", step.time_ms / 1000, step.describe(), "", b"") for step in steps)]
+    events: list[TraceEvent] = [*packets, *(("note", step.time_ms / 1000, step.describe(), "", b"") for step in steps)]
     table = _event_table(EVENTS_TAB, sorted(events, key=lambda event: round(event[1], 9)))
     table.add(f"{failed_s:.4f} s", f"the test fails: {test.headline()}", at=failed_s, bad=True)
     table.rows.sort(key=lambda row: round(row.at or 0, 9))
@@ -78,7 +80,7 @@ def failure_page(test: FailedTest, errors: Sequence[BaseException], world: World
     page = Page("", [chart, table], f"{world.report()[0]}. This page has the last {len(packets)} packets.")
     about_faults = " ".join(_describe_faults(world, sweep_run, states, steps, failed_s))
     moment = replace(moment, about_faults=about_faults, lanes=list(states))
-    return show_failure(page, test, f"simulated, seed {world.seed}", steps, moment)
+    return page_with_failure(page, test, f"simulated, seed {world.seed}", steps, moment)
 
 
 def _format_user_source_line(line: SourceLine | None) -> str:
@@ -128,7 +130,7 @@ def _describe_faults(
             yield f"The last steps: {'; '.join(last)}."
 
 
-def _host_lanes(world: World, events: Sequence[Event], end_s: float) -> list[Lane]:
+def _host_lanes(world: World, events: Sequence[TraceEvent], end_s: float) -> list[Lane]:
     packets = [event for event in events if event[3]]
     faults = [
         Span("fault", since_s, until_s, f"happens: {kind}, {host} ({since_s} to {until_s} s)", kind)
@@ -136,12 +138,12 @@ def _host_lanes(world: World, events: Sequence[Event], end_s: float) -> list[Lan
     ]
     lanes = [Lane("a random fault", faults, apart=True)] if faults else []
     return lanes + [
-        Lane(host.name, [*_state_spans(host, end_s), *_packet_spans(host, packets)])
+        Lane(host.name, [*_host_outage_spans(host, end_s), *_packet_spans(host, packets)])
         for host in world.net.hosts.values()
     ]
 
 
-def _event_table(title: str, events: Sequence[Event]) -> Grid:
+def _event_table(title: str, events: Sequence[TraceEvent]) -> Grid:
     grid = Grid(title, ("time", "event"), words=2)
     for kind, now, source, target, data in events:
         text = f"{source} to {target}: {kind} {data.decode()}" if target else source
@@ -149,13 +151,13 @@ def _event_table(title: str, events: Sequence[Event]) -> Grid:
     return grid
 
 
-def _state_spans(host: Host, end_s: float) -> Iterator[Span]:
+def _host_outage_spans(host: Host, end_s: float) -> Iterator[Span]:
     for (begin_s, state), (until_s, _) in pairwise([*host._states, (end_s, "")]):
         if state != "up":
             yield Span(state, begin_s, until_s, f"is {state} ({begin_s:.3f} to {until_s:.3f} s)", state)
 
 
-def _packet_spans(host: Host, packets: Sequence[Event]) -> Iterator[Span]:
+def _packet_spans(host: Host, packets: Sequence[TraceEvent]) -> Iterator[Span]:
     for kind, now, source, target, data in packets:
         for place, other in ((source, f"to {target}"), (target, f"from {source}")):
             if place.rpartition(":")[0] == host.name:

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 DEFAULT_VIRTUAL_LIMIT_S = 3600.0
 """How long a simulated test may take by default, in virtual seconds."""
 PYTEST_OPTION_GROUP = ("shardkv", "simulated tests (shardkv)")
-CHILD_KIND_VARIABLE = "PYTEST_SHARDKV_CHILD"
+CHILD_PYTEST_ROLE_ENV_VAR = "PYTEST_SHARDKV_CHILD"
 """The environment variable that marks a pytest which the plugin has started: "worker" for `--sim-executor`, or "rerun"
 for `--sim-twice`. Such a child reads the project's `addopts` too, and must not start children without end."""
-AFTER_SWEEP_VARIABLE = "PYTEST_SHARDKV_AFTER_SWEEP"
+RERUN_FAULT_FREE_ENV_VAR = "PYTEST_SHARDKV_AFTER_SWEEP"
 """The environment variable that tells a "rerun" child to repeat the fault-free run of a sweep. There the test's own
 power cuts lose nothing, whereas the seed decides what they lose under a user's `--sim-points none`."""
 
@@ -280,21 +280,21 @@ def option_value(config: pytest.Config, option: str) -> Any:
     return config.getoption(option) if found == OPTIONS[option].get("default") else found
 
 
-def option_name(config: pytest.Config, option: str) -> str:
+def available_option_name(config: pytest.Config, option: str) -> str:
     """Return the name under which the plugin's `option` is available in this project."""
     return option if (options := options_of(config)) is None else options.name(option)
 
 
-def seeds_of(config: pytest.Config) -> range:
+def selected_seeds(config: pytest.Config) -> range:
     """Return the seeds that `--sim-seed` or `--sim-seeds` selects for this pytest run."""
     one = option_value(config, "--sim-seed")
     chosen: range = option_value(config, "--sim-seeds") if one is None else range(one, one + 1)
     return chosen
 
 
-def seeds_to_run(metafunc: pytest.Metafunc) -> list[int]:
+def seeds_to_parametrize(metafunc: pytest.Metafunc) -> list[int]:
     """Return the seeds with which to parametrize this test. The list is empty if there is only one seed, or if the test
     chooses its own."""
-    test, seeds = metafunc.definition, list(seeds_of(metafunc.config))
+    test, seeds = metafunc.definition, list(selected_seeds(metafunc.config))
     has_own = any("shardkv_seed" in str(mark.args[:1]) for mark in test.iter_markers("parametrize"))
     return [] if len(seeds) == 1 or has_own or test.get_closest_marker("sim_world") else seeds

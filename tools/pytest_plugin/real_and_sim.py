@@ -15,15 +15,15 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import (
     RealOrSimCase,
+    format_seed_param_id,
     real_or_sim_case,
-    seed_id,
     state_if_any,
     state_of,
     uses_fixture,
     why_shardkv_both_is_unusable,
 )
-from shardkv.tools.pytest_plugin.options import seeds_to_run
-from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio, watch_failures
+from shardkv.tools.pytest_plugin.options import seeds_to_parametrize
+from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio, watch_pytest_trio_failures
 
 REMARKS_REPORT_ATTR = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
@@ -36,7 +36,9 @@ remark. An `autouse` fixture reaches many tests, so the summary prints each pair
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize a `shardkv_both` test into one real case, and one simulated case for each seed."""
     if uses_fixture(metafunc.definition, "shardkv_both"):
-        simulated = {f"sim-{seed_id(seed)}": RealOrSimCase("sim", seed) for seed in seeds_to_run(metafunc)}
+        simulated = {
+            f"sim-{format_seed_param_id(seed)}": RealOrSimCase("sim", seed) for seed in seeds_to_parametrize(metafunc)
+        }
         halves = {"real": RealOrSimCase("real"), **(simulated or {"sim": RealOrSimCase("sim")})}
         metafunc.parametrize("shardkv_both", list(halves.values()), ids=list(halves), indirect=True)
 
@@ -132,7 +134,7 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
     try:
         with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
             patch_pytest_trio(patch, list(further.values()))
-            watch_failures(patch, partial(mark_step_count_on_error, factory._faults.lines))
+            watch_pytest_trio_failures(patch, partial(mark_step_count_on_error, factory._faults.lines))
             patch.setattr(
                 warnings, "showwarning", partial(_record_missing_await, factory._faults.missed, warnings.showwarning)
             )

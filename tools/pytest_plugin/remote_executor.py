@@ -22,9 +22,9 @@ import pytest
 from shardkv.tools.legacy.names import child_options_for_old_imports
 from shardkv.tools.pytest_plugin.items import is_simulated
 from shardkv.tools.pytest_plugin.options import (
-    CHILD_KIND_VARIABLE,
+    CHILD_PYTEST_ROLE_ENV_VAR,
     OPTIONS,
-    option_name,
+    available_option_name,
     option_value,
     shardkv_prefixed_option_name,
 )
@@ -56,7 +56,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     config = session.config
     if (name := option_value(config, "--sim-executor")) is None or config.option.collectonly:
         return
-    if CHILD_KIND_VARIABLE in os.environ:
+    if CHILD_PYTEST_ROLE_ENV_VAR in os.environ:
         return  # a child process that has found the option in the project's `addopts` runs its tests itself
     tests = [item.nodeid for item in session.items if is_simulated(item)]
     if not tests:
@@ -136,7 +136,10 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Say so if `--sim-events` was given together with `--sim-executor`, whose workers do not get it."""
     config = terminalreporter.config
     if option_value(config, "--sim-executor") is not None and option_value(config, "--sim-events"):
-        events, executor = option_name(config, "--sim-events"), option_name(config, "--sim-executor")
+        events, executor = (
+            available_option_name(config, "--sim-events"),
+            available_option_name(config, "--sim-executor"),
+        )
         terminalreporter.write_line(f"shardkv: {events} is not passed on to the workers of {executor}")
 
 
@@ -160,7 +163,7 @@ def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> R
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *own, *options, *tests],
             cwd=directory,
-            env={**env, CHILD_KIND_VARIABLE: "worker"},
+            env={**env, CHILD_PYTEST_ROLE_ENV_VAR: "worker"},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep
 
 
-def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestReport | None]:
+def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestReport | None]:
     """Rerun the test `item` without reporting it, with fresh function-scoped fixtures. pytest has no public way to do
     that.
 
@@ -25,7 +25,7 @@ def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestRe
     """
     from _pytest.runner import CallInfo
 
-    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_timeout
+    from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_pytest_timeout
 
     state, result, properties = state_of(item), RunOutcome(), list(item.user_properties)
     failed, state.reported = None, False
@@ -37,12 +37,12 @@ def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestRe
         try:
             report = item.ihook.pytest_runtest_makereport(item=item, call=call)
         except pytest.fail.Exception as error:
-            if not is_timeout(error):
+            if not is_pytest_timeout(error):
                 raise
             result = RunOutcome.of(error)._replace(stops=True)  # the fixtures still need their teardown
             continue
         if call.excinfo is not None or is_soft_failure(report):
-            outcome = _run_outcome(call.excinfo, report)
+            outcome = _outcome_from_report(call.excinfo, report)
             if outcome.stops or not result.error:
                 failed, result = report, outcome
     state.reported = True
@@ -57,7 +57,7 @@ def replay(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestRe
 
 
 @contextmanager
-def reporting_interruption(
+def reporting_sweep_on_ctrl_c(
     item: pytest.Item, sweep: Sweep | PointSweep, failures: Callable[[], list[str]]
 ) -> Iterator[None]:
     """Run a sweep in this block. After Ctrl-C, pytest then prints its summary and its `failures`.
@@ -65,7 +65,7 @@ def reporting_interruption(
     A timeout between two runs becomes the sweep's `problem`, as one inside a run does. Otherwise it would abort all of
     pytest.
     """
-    from shardkv.tools.testkit.world.sweeps.sweep import is_timeout
+    from shardkv.tools.testkit.world.sweeps.sweep import is_pytest_timeout
 
     try:
         yield
@@ -73,7 +73,7 @@ def reporting_interruption(
         error.add_note(InterruptedWorkNote("\n".join([f"{item.nodeid}: {sweep.summary()}", *failures()])))
         raise
     except pytest.fail.Exception as error:
-        if not is_timeout(error):
+        if not is_pytest_timeout(error):
             raise
         sweep.problem = f"The sweep was stopped: {error}"
 
@@ -84,7 +84,7 @@ def is_soft_failure(report: pytest.TestReport) -> bool:
     return report.failed and not str(report.longrepr).startswith("[XPASS(strict)]")
 
 
-def _run_outcome(raised: Any, report: pytest.TestReport) -> RunOutcome:
+def _outcome_from_report(raised: Any, report: pytest.TestReport) -> RunOutcome:
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_interruption
 
     if raised is not None and raised.errisinstance(pytest.skip.Exception):

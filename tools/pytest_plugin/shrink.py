@@ -36,7 +36,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     if not option_value(item.config, "--shrink") or not uses_fixture(item, "world"):
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    reports = _run(item, nextitem)
+    reports = _run_unreported(item, nextitem)
     if (failure := _failure_location(reports)) is not None and isinstance(item, pytest.Function):
         reports = _shrink(item, nextitem, reports, failure)
     for report in reports:
@@ -45,7 +45,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     return True
 
 
-def _run(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
+def _run_unreported(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
     from _pytest.runner import runtestprotocol  # a private name: only `--shrink` may depend on it
 
     return runtestprotocol(item, log=False, nextitem=nextitem)
@@ -89,7 +89,7 @@ def _shrink(
             return False
         if plan not in tried:
             state.plan = plan, limit_s
-            tried[plan] = _run(item, nextitem)
+            tried[plan] = _run_unreported(item, nextitem)
         return _failure_location(tried[plan]) == failure
 
     drawn = Plan(tuple(world.faults))

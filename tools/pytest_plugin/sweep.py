@@ -26,8 +26,8 @@ from shardkv.tools.pytest_plugin.items import (
     state_of,
     uses_fixture,
 )
-from shardkv.tools.pytest_plugin.options import AFTER_SWEEP_VARIABLE, option_name, option_value
-from shardkv.tools.pytest_plugin.replay import is_soft_failure, replay, reporting_interruption
+from shardkv.tools.pytest_plugin.options import RERUN_FAULT_FREE_ENV_VAR, available_option_name, option_value
+from shardkv.tools.pytest_plugin.replay import is_soft_failure, reporting_sweep_on_ctrl_c, rerun_unreported
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import FailureCause, RunOutcome
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 MARKER_SIGNATURE = 'sim_sweep("host", ..., kinds=["crash"], recovery=False, most=500, runs=None)'
 SUMMARY_REPORT_ATTR = "shardkv_sweep"
 """The report attribute that holds the sweep's summary of what was tried. Workers send it along with the report."""
-CHECK_CRASHES_REPORT_ATTR = "shardkv_check_crashes"
+FROM_CHECK_CRASHES_REPORT_ATTR = "shardkv_check_crashes"
 """The report attribute that is set if the report's summary comes from `check_crashes`."""
 CHECK_CRASHES_UNTRIED_MESSAGE = (
     'check_crashes has left out: a kill and a restart, and then a power cut (sim_sweep tries that with "kill")'
@@ -95,11 +95,11 @@ def _fault_kinds_as_written(marker: Any) -> list[Any]:
 def _expanded_fault_kinds(marker: Any) -> tuple[str, ...]:
     """Return the kinds of fault that a `sim_sweep` marker asks for. A name such as "connections" is expanded into the
     kinds that it stands for. Raises `ValueError` if the marker's `kinds` are invalid."""
-    from shardkv.tools.testkit.world.sweeps.sweep_run import swept_kinds
+    from shardkv.tools.testkit.world.sweeps.sweep_run import expand_fault_kinds
 
     if not (named := _fault_kinds_as_written(marker)) or not all(isinstance(kind, str) for kind in named):
         raise ValueError('`kinds` is a list of names, such as ["connections", "cancel"]')
-    kinds = swept_kinds(named)
+    kinds = expand_fault_kinds(named)
     if marker.kwargs.get("recovery") and "crash" not in kinds:
         raise ValueError('`recovery=True` needs "crash" among the kinds')
     return kinds
@@ -124,7 +124,7 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
         cuts = [PlannedFault.parse(cut) for cut in points.split(",") if cut != "none"]
         state.sweep_run = SweepRun(marker.args, cuts, kinds=kinds)
         state.sweep_run.copies = True
-        state.sweep_run.alone = not cuts and AFTER_SWEEP_VARIABLE not in os.environ
+        state.sweep_run.alone = not cuts and RERUN_FAULT_FREE_ENV_VAR not in os.environ
         return SweepVerdict(f"{'only ' + points if cuts else 'no point'} was tried, as asked for")
     sweep = Sweep(marker.args, **{**marker.kwargs, "kinds": _fault_kinds_as_written(marker)})
     if points == "all":
@@ -132,10 +132,12 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
         sweep.takes_shortcuts = False
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
     if option_value(item.config, "--sim-twice"):
-        sweep.remarks.append(f"{option_name(item.config, '--sim-twice')} compares only the run without a fault")
+        sweep.remarks.append(
+            f"{available_option_name(item.config, '--sim-twice')} compares only the run without a fault"
+        )
     failed: dict[SweepRun, pytest.TestReport] = {}
     with (
-        reporting_interruption(item, sweep, lambda: _failure_lines(item, sweep.causes())),
+        reporting_sweep_on_ctrl_c(item, sweep, lambda: _failure_lines(item, sweep.causes())),
         ProgressLine(item.name) as progress,
     ):
         sweep.run(partial(_run_unreported, item, progress, failed))
@@ -157,9 +159,9 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
         verdict.fails_in = str(next(iter(failed.values())).when)
         verdict.failures = [f"in the first run: {sweep.first.error}"] if sweep.first.error else []
     if sweep.is_sample:
-        verdict.summary += f"; for all points: {option_name(item.config, '--sim-points')} all"
+        verdict.summary += f"; for all points: {available_option_name(item.config, '--sim-points')} all"
     elif sweep.has_taken_shortcuts:
-        verdict.summary += f"; for more after a kill or pause: {option_name(item.config, '--sim-points')} all"
+        verdict.summary += f"; for more after a kill or pause: {available_option_name(item.config, '--sim-points')} all"
     return verdict
 
 
@@ -182,7 +184,7 @@ def _run_unreported(
     item: pytest.Item, progress: ProgressLine, failed: dict[SweepRun, pytest.TestReport], sweep_run: SweepRun
 ) -> RunOutcome:
     state_of(item).sweep_run = sweep_run
-    outcome, report = replay(item, progress)
+    outcome, report = rerun_unreported(item, progress)
     if report is not None:
         failed[sweep_run] = report
     return outcome
@@ -193,7 +195,7 @@ def _process_wide_world_state() -> Any:
     return getattr(sys.modules.get("shardkv.tools.testkit.world.base.current"), "active", None)
 
 
-def _check_crashes_summary() -> str:
+def _pop_check_crashes_summary() -> str:
     """Return a summary of what this test's calls of `check_crashes` tried, or "" if there were none, and forget those
     calls. Under Hypothesis there are many."""
     if (active := _process_wide_world_state()) is None or not (calls := list(active.summaries)):
@@ -222,9 +224,9 @@ def _raising_subtests_in_a_sweep(item: pytest.Item, failures: list[BaseException
     has_fault = bool(state.sweep_run and state.sweep_run.cuts) or bool(state.cluster_run and state.cluster_run.crash)
     if state.reported and not has_fault and not (state.verdict and state.verdict.fails_in):
         return nullcontext()
-    from shardkv.tools.testkit.world.in_process_check import raising_subtests
+    from shardkv.tools.testkit.world.in_process_check import make_subtests_raise
 
-    return raising_subtests(failures)
+    return make_subtests_raise(failures)
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -263,9 +265,9 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         return
     report = outcome.get_result()
     # Any test may call `check_crashes`, also one without the marker. Of its three reports, only one gets the summary.
-    if call.when == "call" and (summary := _check_crashes_summary()):
+    if call.when == "call" and (summary := _pop_check_crashes_summary()):
         setattr(report, SUMMARY_REPORT_ATTR, summary)
-        setattr(report, CHECK_CRASHES_REPORT_ATTR, True)
+        setattr(report, FROM_CHECK_CRASHES_REPORT_ATTR, True)
     # There is no verdict for an ordinary test, nor for the runs before the last one.
     if (state := state_if_any(item)) is None or (verdict := state.verdict) is None:
         return
@@ -295,11 +297,13 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         problem = ""  # the section need not repeat it
     if report.failed:
         lines = [verdict.summary, *filter(None, [problem]), *verdict.failures]
-        lines += _explain_last_run(item, state, verdict, report, call)
+        lines += _explain_run_and_keep_folder(item, state, verdict, report, call)
         report.sections.append(("crash points", "\n".join(lines)))
 
 
-def _explain_last_run(item: pytest.Item, state: ItemState, verdict: SweepVerdict, report: Any, call: Any) -> list[str]:
+def _explain_run_and_keep_folder(
+    item: pytest.Item, state: ItemState, verdict: SweepVerdict, report: Any, call: Any
+) -> list[str]:
     """Return the lines that explain a failed run. Keep its folder if it had a crash, or if the failure names it."""
     if (sweep_run := state.sweep_run) is None:
         return []
@@ -323,5 +327,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         terminalreporter.section("crash points")
     for report in sorted(reports, key=lambda report: report.nodeid):
         terminalreporter.line(f"{report.nodeid}: {getattr(report, SUMMARY_REPORT_ATTR)}")
-    if any(hasattr(report, CHECK_CRASHES_REPORT_ATTR) for report in reports):  # true of every call, so it is said once
+    if any(
+        hasattr(report, FROM_CHECK_CRASHES_REPORT_ATTR) for report in reports
+    ):  # true of every call, so it is said once
         terminalreporter.line(CHECK_CRASHES_UNTRIED_MESSAGE)

@@ -18,14 +18,16 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.tools.pytest_plugin.cluster_starts import BOTH_FIXTURE_NAME, cluster_starters
+from shardkv.tools.pytest_plugin.cluster_starts import REAL_AND_SIM_FIXTURE_NAME, cluster_starters
 from shardkv.tools.pytest_plugin.items import real_or_sim_case, uses_fixture
 
-TEST_FUNCTION_KEY = "<the test>"
+TEST_PSEUDO_FIXTURE_NAME = "<the test>"
 NOT_AN_ARGUMENT_REASON = (
     "pytest-trio runs it only if the test takes it as an argument, directly or through other fixtures"
 )
-SECOND_CLUSTER_REASON = f"it would start a second cluster, and a test with {BOTH_FIXTURE_NAME} can have only one"
+SECOND_CLUSTER_REASON = (
+    f"it would start a second cluster, and a test with {REAL_AND_SIM_FIXTURE_NAME} can have only one"
+)
 
 
 class FixtureSkippedByPytestTrio(NamedTuple):
@@ -46,7 +48,9 @@ def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
     # Unlike `funcargs`, this also has the fixtures that were requested with `getfixturevalue`.
     values = {name: one.cached_result[0] for name, one in item._request._fixture_defs.items() if one.cached_result}
     running = _with_dependencies(item.funcargs.get(name) for name in info.argnames)
-    unreached = {name: value for name, value in values.items() if _is_placeholder(value) and value not in running}
+    unreached = {
+        name: value for name, value in values.items() if _is_trio_fixture_placeholder(value) and value not in running
+    }
     needed = _with_dependencies(argument for value in unreached.values() for argument in value._pytest_kwargs.values())
 
     left_out = []
@@ -57,7 +61,7 @@ def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
         if (
             name not in item.funcargs
             or not real_or_sim_case(item).kind
-            or BOTH_FIXTURE_NAME not in _dependency_names(item, name)
+            or REAL_AND_SIM_FIXTURE_NAME not in _dependency_names(item, name)
         ):
             obstacle = NOT_AN_ARGUMENT_REASON
         elif _would_start_second_cluster(item, values, running, added):
@@ -70,14 +74,14 @@ def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
     return [fixture for fixture in left_out if not fixture.obstacle or fixture.placeholder not in running]
 
 
-def _is_placeholder(value: object) -> bool:
+def _is_trio_fixture_placeholder(value: object) -> bool:
     return isinstance(value, sys.modules["pytest_trio.plugin"].TrioFixture)
 
 
 def _with_dependencies(values: Iterable[Any]) -> set[Any]:
     """Return the placeholders among these values, and all placeholders that they need."""
     placeholders = set()
-    for value in filter(_is_placeholder, values):
+    for value in filter(_is_trio_fixture_placeholder, values):
         placeholders |= {value, *_with_dependencies(value._pytest_kwargs.values())}
     return placeholders
 
@@ -108,14 +112,14 @@ def _would_start_second_cluster(item: Any, values: dict[str, Any], running: set[
     functions = {
         name: [one.func for one in _fixture_and_overridden_defs(item, name)]
         for name in values
-        if name != BOTH_FIXTURE_NAME
+        if name != REAL_AND_SIM_FIXTURE_NAME
     }
     # Pytest-trio has replaced `item.obj`.
-    functions[TEST_FUNCTION_KEY] = [getattr(item.parent.obj, item.originalname, None)]
-    placeholders = {name: value for name, value in values.items() if _is_placeholder(value)}
-    starters = cluster_starters(functions, {TEST_FUNCTION_KEY, *placeholders})
-    starting = {placeholders[name] for name in starters - {TEST_FUNCTION_KEY}}
-    return bool(starting & added) and (TEST_FUNCTION_KEY in starters or bool(starting & running))
+    functions[TEST_PSEUDO_FIXTURE_NAME] = [getattr(item.parent.obj, item.originalname, None)]
+    placeholders = {name: value for name, value in values.items() if _is_trio_fixture_placeholder(value)}
+    starters = cluster_starters(functions, {TEST_PSEUDO_FIXTURE_NAME, *placeholders})
+    starting = {placeholders[name] for name in starters - {TEST_PSEUDO_FIXTURE_NAME}}
+    return bool(starting & added) and (TEST_PSEUDO_FIXTURE_NAME in starters or bool(starting & running))
 
 
 def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any] = ()) -> None:
@@ -141,7 +145,7 @@ def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any]
     patch.setattr(kind, "register_and_collect_dependencies", in_order)
 
 
-def watch_failures(patch: pytest.MonkeyPatch, on_failure: Callable[[BaseException], None]) -> None:
+def watch_pytest_trio_failures(patch: pytest.MonkeyPatch, on_failure: Callable[[BaseException], None]) -> None:
     """Call `on_failure` when pytest-trio catches an error of the test or a fixture, and hides it from the teardowns."""
     kind = import_module("pytest_trio.plugin").TrioTestContext
     crash = kind.crash

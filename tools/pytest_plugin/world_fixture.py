@@ -25,15 +25,15 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import is_plugin_fixture, repro_argv, state_if_any, state_of, uses_fixture
 from shardkv.tools.pytest_plugin.options import (
-    AFTER_SWEEP_VARIABLE,
-    CHILD_KIND_VARIABLE,
+    CHILD_PYTEST_ROLE_ENV_VAR,
+    RERUN_FAULT_FREE_ENV_VAR,
     option_value,
     shardkv_prefixed_option_name,
 )
 from shardkv.tools.pytest_plugin.real_and_sim import REMARKS_REPORT_ATTR
 
 if TYPE_CHECKING:
-    from shardkv.tools.pytest_plugin.network_page import Event
+    from shardkv.tools.pytest_plugin.network_page import TraceEvent
     from shardkv.tools.testkit.world import World
 
 OTHER_ASYNC_PLUGIN_MARKS = ("trio", "anyio", "asyncio")
@@ -158,7 +158,7 @@ def _without_asyncio_mark(item: Any) -> Iterator[None]:
         del item.get_closest_marker
 
 
-def _remarks(item: pytest.Function) -> Iterator[str]:
+def _remarks_on_world_test(item: pytest.Function) -> Iterator[str]:
     world = state_of(item).world
     for host in world.net.hosts.values() if world is not None else ():
         yield from host.unhandled_errors()  # asyncio only logs them, so even a failed `assert` lets the test pass
@@ -216,7 +216,7 @@ def pytest_runtest_makereport(item: pytest.Function, call: Any) -> Generator[Non
             "skipped",
             (item.location[0], (item.location[1] or 0) + 1, DUPLICATE_CASE_SKIP_REASON),
         )
-    elif remarks := list(_remarks(item)):
+    elif remarks := list(_remarks_on_world_test(item)):
         setattr(report, REMARKS_REPORT_ATTR, remarks)
 
 
@@ -230,7 +230,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     run (`--sim-twice`)."""
     world = state.world if (state := state_if_any(item)) and state.reported else None
     twice, file = option_value(item.config, "--sim-twice"), option_value(item.config, "--sim-events")
-    events: list[Event] = []
+    events: list[TraceEvent] = []
     if world is not None and (twice or file):
         world._trace.log = lambda *event: events.append(event)
     with _without_asyncio_mark(item) if runs_in_world(item) else nullcontext():
@@ -240,7 +240,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     try:
         if file:
             _write_events(Path(file), item.name, world, events)
-        if twice and outcome.excinfo is None and os.environ.get(CHILD_KIND_VARIABLE) != "rerun":
+        if twice and outcome.excinfo is None and os.environ.get(CHILD_PYTEST_ROLE_ENV_VAR) != "rerun":
             _check_same_events(
                 [_format_trace_event(*event) for event in events], _rerun_in_subprocess(item, world.seed)
             )
@@ -262,7 +262,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
         state.world = state.sweep_run = state.cluster_run = None
 
 
-def _write_events(file: Path, test: str, world: World, events: list[Event]) -> None:
+def _write_events(file: Path, test: str, world: World, events: list[TraceEvent]) -> None:
     from shardkv.user_files import write_private
 
     if file.suffix == ".html":
@@ -281,10 +281,10 @@ def _rerun_in_subprocess(item: pytest.Item, seed: int) -> list[str]:
     """Rerun the test with `seed` in another process with another PYTHONHASHSEED, and return its events as lines."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
-    env[CHILD_KIND_VARIABLE] = "rerun"
+    env[CHILD_PYTEST_ROLE_ENV_VAR] = "rerun"
     sweep_run = state_of(item).sweep_run
     if sweep_run is not None and not sweep_run.alone:
-        env[AFTER_SWEEP_VARIABLE] = "1"
+        env[RERUN_FAULT_FREE_ENV_VAR] = "1"
     with TemporaryDirectory() as folder:
         file = Path(folder, "events")
         words = repro_argv(item, seed, str(sweep_run or "") or "none")  # this run, not a whole sweep
@@ -326,10 +326,10 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> An
     """Defer the setup of a fixture until the world is running, if the fixture is async or depends on a deferred one."""
     if not runs_in_world(request.node):
         return None
-    func, names = _function_of(fixturedef, request)
+    func, names = _fixture_function_and_argnames(fixturedef, request)
     arguments = {name: request.getfixturevalue(name) for name in names}
     if (fixturedef.argname, getattr(func, "__module__", "")) == ("nursery", "pytest_trio.plugin"):
-        func, arguments = _nursery, {}
+        func, arguments = _nursery_fixture_substitute, {}
     if not _is_async(func) and not any(isinstance(value, _DeferredFixture) for value in arguments.values()):
         return None
     later = _DeferredFixture(func, arguments)
@@ -337,7 +337,9 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> An
     return later
 
 
-def _function_of(fixturedef: pytest.FixtureDef[Any], request: Any) -> tuple[Callable[..., Any], Sequence[str]]:
+def _fixture_function_and_argnames(
+    fixturedef: pytest.FixtureDef[Any], request: Any
+) -> tuple[Callable[..., Any], Sequence[str]]:
     """Return a fixture's function, and the names of its arguments.
 
     anyio's plugin wraps async fixtures to run them in its own loop. On Trio that loop would keep the world from
@@ -350,7 +352,7 @@ def _function_of(fixturedef: pytest.FixtureDef[Any], request: Any) -> tuple[Call
     return current
 
 
-async def _nursery() -> AsyncIterator[Any]:
+async def _nursery_fixture_substitute() -> AsyncIterator[Any]:
     """Yield a nursery, as a replacement for pytest-trio's `nursery` fixture, which only its own runner can create."""
     import trio
 
@@ -390,7 +392,7 @@ async def _run_with_fixtures(world: World, test: Callable[..., Any], arguments: 
     async def value(later: Any) -> Any:
         if not isinstance(later, _DeferredFixture):
             return later
-        if later not in made or later.func is _nursery:  # each user has a nursery of its own
+        if later not in made or later.func is _nursery_fixture_substitute:  # each user has a nursery of its own
             func, kwargs = later.func, {name: await value(argument) for name, argument in later.arguments.items()}
             if inspect.isasyncgenfunction(func):
                 made[later] = await stack.enter_async_context(

@@ -20,7 +20,7 @@ from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
 from shardkv.places import parse_peer_name, peer_name
 from shardkv.raftlog.codec import CodecError, dumps
-from shardkv.raftlog.storage import read_group_and_wall_time, read_hard, read_last_applied_time, read_start_count
+from shardkv.raftlog.storage import read_group_and_wall_time, read_hard_state, read_last_applied_time, read_start_count
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, VotingMode
 from shardkv.shell import command
 from shardkv.store.engine import StoreError
@@ -98,7 +98,7 @@ def source_from_surviving_peer(
     when = f", whose last entry is from {utc_text(time_ms)}" if time_ms else ""
     with suppress(StoreError):  # the shards can be read without the hard state
         if (
-            acknowledged := (hard := read_hard(view.log)).recover_to
+            acknowledged := (hard := read_hard_state(view.log)).recover_to
         ) > replayer.at and hard.mode is VotingMode.RECOVERING:
             when += (
                 f". ALSO the writes up to entry {acknowledged.term}:{acknowledged.index}, which this disk lacks: "
@@ -190,7 +190,7 @@ def newer_copy_warnings(
 def _open_directory_source(
     stack: ExitStack, path: Path, cluster: ClusterBeingRecovered, wall_ms: Callable[[], int]
 ) -> RecoverySource:
-    _read_in_other_process(path, cluster.shards)
+    _trial_read_in_subprocess(path, cluster.shards)
     peer = stack.enter_context(open_peer(path))
     if peer.stamp.cluster != cluster.id:
         fail(f"{path} is a directory of another cluster", EXIT_USAGE)
@@ -206,13 +206,13 @@ def _open_directory_source(
         raise StoreError(f"{path}: {error}; {REPAIR_ADVICE}") from error
 
     def keys(wanted: Collection[int]) -> ReadOnlyShardRows:
-        _read_in_other_process(path, cluster.shards, wanted)
+        _trial_read_in_subprocess(path, cluster.shards, wanted)
         return source.keys(wanted)
 
     return replace(source, keys=keys)
 
 
-def _read_in_other_process(path: Path, shards: int, wanted: Collection[int] = ()) -> None:
+def _trial_read_in_subprocess(path: Path, shards: int, wanted: Collection[int] = ()) -> None:
     """Have a reader apply a survivor's log and read the keys of the `wanted` shards. Raises `StoreError` if damage
     kills that reader, as it would kill this process.
 

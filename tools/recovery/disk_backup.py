@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW_POSITION_PREFIX, fill_page
-from shardkv.tools.backup.file import CheckingWriter, Progress, ShardHead, Totals, no_progress
+from shardkv.tools.backup.file import ByteProgressCallback, CheckingWriter, ShardHead, Totals, no_progress
 from shardkv.tools.backup.target import BackupTarget, open_backup_target
 from shardkv.tools.inspect.messages.time_query import KeyRange, ShardAtTime
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
+from shardkv.wire.limits import MAX_PAGE_BYTES, MAX_SHARD_PAGE_ROWS
 
 
 def back_up_disks(
@@ -18,7 +18,7 @@ def back_up_disks(
     file: BackupTarget,
     at_ms: int | None,
     without: Collection[int] = (),
-    progress: Progress = no_progress,
+    progress: ByteProgressCallback = no_progress,
 ) -> tuple[Totals, list[str]]:
     """Write a backup of the peer directories `paths` to the new `file`, as of the time `at_ms`, or of their latest
     state if that is None. Return the backup's totals and a list of warnings. Raises the same errors as `cluster_at` and
@@ -32,18 +32,18 @@ def back_up_disks(
             copy = found.copies.get(shard, ShardAtTime(shard))
             digest = copy.hash.to_bytes(16, "big")
             writer.begin(ShardHead(shard, copy.rows, copy.size, digest, copy.changes, copy.time_ms, copy.wall_ms))
-            for rows in _batches(found.stored_rows(copy)):
+            for rows in _split_rows_into_pages(found.stored_rows(copy)):
                 writer.page(entries := fill_page(rows, MAX_PAGE_BYTES, 0, ()).entries)
                 progress("writing", len(entries))
         return new.finish(writer.end(), progress), found.notes + found.limits
 
 
-def _batches(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+def _split_rows_into_pages(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
     batch: list[tuple[bytes, bytes]] = []
     total = 0
     for key, payload in rows:
         size = len(key) + len(payload) + len(ROW_POSITION_PREFIX) + ENTRY_OVERHEAD_BYTES
-        if batch and (total + size > MAX_PAGE_BYTES or len(batch) == MAX_COPY_ROWS):
+        if batch and (total + size > MAX_PAGE_BYTES or len(batch) == MAX_SHARD_PAGE_ROWS):
             yield batch
             batch, total = [], 0
         batch.append((key, payload))

@@ -34,7 +34,7 @@ from shardkv.ctrler.rebuild import (
 )
 from shardkv.ctrler.recovery import OtherRecovery, require_all_or_no_left_out_groups
 from shardkv.ctrler.repairs import RECOVERY_KIND, Repairs
-from shardkv.ctrler.request_types import Addresses, RecoveryOrder, RecoveryRequest
+from shardkv.ctrler.request_types import PeerAddressesByGid, RecoveryOrder, RecoveryRequest
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms
@@ -55,7 +55,7 @@ from shardkv.tools.common.recovery_text import (
 )
 from shardkv.tools.recovery.copies import RecoverySource, ShardCopy, config_number_of_change_counter
 from shardkv.wire.codes import Code, error
-from shardkv.wire.replies import Holdings
+from shardkv.wire.replies import ShardListing
 
 NO_PROGRESS_TIMEOUT_S = 60.0
 """How long a recovery may go without progress before it gives up."""
@@ -186,9 +186,9 @@ class Recovery:
         Raises `Refused` and `Unavailable`."""
         client = self._client
         lost = set(self._lost)
-        require_feature_level_for_repair(await api.cluster_level(client), "a recovery")
+        require_feature_level_for_repair(await api.fetch_cluster_level(client), "a recovery")
         routing = await client.routing()
-        made, retired = await api.repairs(client)
+        made, retired = await api.fetch_repairs(client)
         current, following = routing.current, routing.next
         if not current.num:
             raise Refused("the controllers have no configuration: run `shardkv ctrl rebuild` first")
@@ -250,7 +250,9 @@ class Recovery:
         """Raise `Refused` if another request recovers one of the groups or has done so, or if this one was
         cancelled."""
         lost = set(self._lost)
-        records = [record for record in api.recoveries_in(await self._client.status()) if lost & set(record.asked.lost)]
+        records = [
+            record for record in api.recoveries_in_status(await self._client.status()) if lost & set(record.asked.lost)
+        ]
         for record in records:
             targets = self._request.targets
             # A record has a number once its change is posted. That fixes the targets, so a rerun need not name them.
@@ -297,7 +299,7 @@ class Recovery:
         )
 
     def _follow_moves(
-        self, plan: Plan, current: ShardConfig, following: ShardConfig, members: dict[int, Holdings]
+        self, plan: Plan, current: ShardConfig, following: ShardConfig, members: dict[int, ShardListing]
     ) -> None:
         """Find out what becomes of the shards that the running change gives to the lost groups."""
         for shard, (had, target) in enumerate(zip(current.shards, following.shards, strict=True)):
@@ -316,7 +318,7 @@ class Recovery:
             if arrived:
                 plan.arrived.append((shard, following.num))
 
-    async def _member_holdings(self, gids: Collection[int]) -> dict[int, Holdings]:
+    async def _member_holdings(self, gids: Collection[int]) -> dict[int, ShardListing]:
         found = {}
         for gid in sorted(gids):
             try:
@@ -330,7 +332,7 @@ class Recovery:
         # The copy with the most changes is the last one. In a tie, a survivor wins over a backup, whose `gid` is 0.
         return max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY_SOURCE)
 
-    def _choose_sources(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
+    def _choose_sources(self, plan: Plan, shards: Sequence[int], members: dict[int, ShardListing]) -> None:
         records = [record for found in members.values() for record in found.shards.values()]
         plan.highest = max(
             [
@@ -359,7 +361,10 @@ class Recovery:
     # --- to carry it out ---------------------------------------------------------------------------------------------
 
     async def carry_out(
-        self, plan: Plan, new_groups: Addresses, last_check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self,
+        plan: Plan,
+        new_groups: PeerAddressesByGid,
+        last_check: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> ShardConfig:
         """Execute the `plan` that the operator has agreed to. The shards go to `new_groups`, or without any to the
         other members. `last_check` may raise just before the groups are retired. Returns the configuration afterwards.
@@ -394,7 +399,7 @@ class Recovery:
         """Retire the lost groups, which is the first irreversible step. Plan and check again first, because the
         confirmation prompt and reading the keys may have taken hours. Do nothing if the recovery is posted or done by
         then."""
-        level = await api.cluster_level(self._client)
+        level = await api.fetch_cluster_level(self._client)
         if (plan := await self.plan()) is None or plan.posted:
             return
         plan.require_agreed_losses(agreed)
@@ -404,7 +409,7 @@ class Recovery:
         if level >= features.STORED_ADMIN_REQUESTS:
             self._request = self._request._replace(id=self._request_id())
         self.stage = f"it is not known whether this run has given up {format_numbers('group', self._lost)}"
-        await api.retire(self._client, self._lost, plan.arrived, self._request if self._request.id else None)
+        await api.retire_groups(self._client, self._lost, plan.arrived, self._request if self._request.id else None)
 
     def _request_id(self) -> bytes:
         return self._recorded.asked.id if self._recorded else self._client.request_id()
@@ -437,18 +442,18 @@ class Recovery:
         plan.require_agreed_losses(agreed)
         return plan
 
-    async def _post_change(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
+    async def _post_change(self, plan: Plan, new_groups: PeerAddressesByGid) -> ShardConfig:
         """Ask for the change, and return its configuration as soon as it is posted."""
         text = "; ".join(what for what, _ in plan.lines())[:MAX_DESCRIPTION_CHARS]
         order = RecoveryOrder(self._lost, new_groups, plan.highest, plan.held, text)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(api.recover, self._client, order, self._request_id())
+                nursery.start_soon(api.recover_groups, self._client, order, self._request_id())
                 config = await self._wait_until_posted()
                 nursery.cancel_scope.cancel()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        await self._require_own_request((await api.repairs(self._client))[0], done=False)
+        await self._require_own_request((await api.fetch_repairs(self._client))[0], done=False)
         return config
 
     async def _wait_until_posted(self) -> ShardConfig:
@@ -459,7 +464,7 @@ class Recovery:
         )
         if routing.next is None or routing.current.groups.keys().isdisjoint(self._lost):
             return routing.current
-        made, _ = await api.repairs(self._client, self._deadline_s)
+        made, _ = await api.fetch_repairs(self._client, self._deadline_s)
         if any(one.num == routing.next.num for one in made):
             return routing.next
         await self._wait(lambda now: now.current.num > routing.current.num, "another change still runs")
@@ -473,7 +478,11 @@ class Recovery:
             keys, version_floor_for_recovery(config.num, self._wall_ms()), self._extend_deadline
         )
         mover = Mover(
-            Change(config), self, lambda *step: None, trio.current_time, level=await api.cluster_level(self._client)
+            Change(config),
+            self,
+            lambda *step: None,
+            trio.current_time,
+            level=await api.fetch_cluster_level(self._client),
         )
         try:
             await mover.move(Move(shard, source, _GroupReachedViaControllers(self._client, gid)))
@@ -504,7 +513,9 @@ class Recovery:
         """Do nothing, so that the mover keeps waiting for the unresponsive target group."""
 
 
-def _group_with_newest_copy(shard: int, members: dict[int, Holdings], posted: ShardConfig | None) -> tuple[int, int]:
+def _group_with_newest_copy(
+    shard: int, members: dict[int, ShardListing], posted: ShardConfig | None
+) -> tuple[int, int]:
     """Return the gid of the running group with the newest copy of `shard` and that copy's change counter, or (0, 0) if
     there is none. Once the recovery is `posted`, only the shard's new group counts."""
     copies = [

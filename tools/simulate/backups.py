@@ -28,7 +28,7 @@ from shardkv.tools.backup.file import BackupReader, Header
 from shardkv.tools.backup.first_state import RestoredGroupState, fill_restored_log
 from shardkv.tools.backup.floor import FLOOR_EPOCH_MS, min_config_num_for_change_counter, version_floor_for_restore
 from shardkv.tools.backup.frames import BadFile
-from shardkv.tools.backup.restore import Installer, first_config, publish_config
+from shardkv.tools.backup.restore import ShardInstaller, first_config, publish_config
 from shardkv.tools.backup.source import FrozenGroupStandIn
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.backup.take import ClusterBackup
@@ -122,7 +122,7 @@ class BackupOperator:
         """Raise `BackupBroken` unless each shard of each backup is as of one moment. Call this after the clients have
         finished."""
         for taken in self._taken:
-            check_point_in_time(taken, self._history.ops, self._params.shards)
+            check_shards_are_snapshots(taken, self._history.ops, self._params.shards)
 
     # --- restores ----------------------------------------------------------------------------------------------------
 
@@ -200,7 +200,7 @@ class BackupOperator:
         operator = cluster._controller()
         rpc = self._world.net.rpc(cluster._client_host())
         targets = {gid: GroupCaller(rpc, gid, at, rng=self._rng) for gid, at in groups.items()}
-        await Installer(config, page_bytes=self._small_page).install_all(FrozenGroupStandIn(keys, floor), targets)
+        await ShardInstaller(config, page_bytes=self._small_page).install_all(FrozenGroupStandIn(keys, floor), targets)
         await publish_config(operator.controller, config, groups, self._wall_ms)
 
     async def _check_restored_cluster(self, cluster: SimCluster, taken: CompletedBackup) -> None:
@@ -231,7 +231,7 @@ async def _crash_and_restart_one_peer(cluster: SimCluster, rng: Random) -> None:
     group.start(peer)
 
 
-def check_point_in_time(taken: CompletedBackup, ops: Sequence[Op], shards: int) -> None:
+def check_shards_are_snapshots(taken: CompletedBackup, ops: Sequence[Op], shards: int) -> None:
     """Check that each shard in the backup `taken` is a snapshot of one moment, given the clients' operations `ops`.
 
     That moment must be after the backup began, after the start of each put that the backup contains, and before the end

@@ -16,8 +16,8 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
-from shardkv.tools.common.workers import exit_with_parent, pool
-from shardkv.tools.simulate.run import PASSED, SeedOutcome, run_seed
+from shardkv.tools.common.workers import create_process_pool, exit_with_parent
+from shardkv.tools.simulate.run import VERDICT_PASSED, SeedOutcome, run_seed
 
 DETERMINISM_CHECK_EVERY = 25
 """One seed in this many is run again in a process with another PYTHONHASHSEED. The traces must be equal."""
@@ -48,7 +48,7 @@ class CampaignReport:
         self.virtual_s += outcome.virtual_s
         self.operations += outcome.operations
         self.steps += outcome.steps
-        if outcome.verdict == PASSED:
+        if outcome.verdict == VERDICT_PASSED:
             self.passed += 1
         else:
             self.failures.append(outcome)
@@ -57,7 +57,7 @@ class CampaignReport:
             self.seeds_with[name] = self.seeds_with.get(name, 0) + 1
 
 
-def campaign(
+def run_campaign(
     seeds: Iterator[int],
     *,
     jobs: int = 1,
@@ -76,7 +76,7 @@ def campaign(
     """
     report = CampaignReport()
     began = time.monotonic()
-    with pool(jobs, tasks_per_child=200) if executor is None else nullcontext(executor) as workers:
+    with create_process_pool(jobs, tasks_per_child=200) if executor is None else nullcontext(executor) as workers:
         work = partial(run_seed, invariants=invariants)
         running: set[Future[SeedOutcome]] = set()
 
@@ -96,14 +96,14 @@ def campaign(
                 on_outcome(outcome)
                 # The first seed is among those compared, so that even a short campaign checks determinism.
                 if compare_every and (report.seeds - 1) % compare_every == 0:
-                    _compare_traces(outcome, report)
+                    _check_seed_determinism(outcome, report)
         wait([future for future in running if not future.cancel()])
     report.failures.sort(key=lambda outcome: outcome.seed)
     report.wall_s = time.monotonic() - began
     return report
 
 
-def _compare_traces(outcome: SeedOutcome, report: CampaignReport) -> None:
+def _check_seed_determinism(outcome: SeedOutcome, report: CampaignReport) -> None:
     report.compared += 1
     if trace_hash_from_subprocess(outcome.seed, hash_seed=1 + outcome.seed % 1000) != outcome.trace:
         report.differing.append(outcome.seed)

@@ -12,7 +12,7 @@ import trio
 
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.state import CoreState, Leader
-from shardkv.raftlog.storage import read_hard
+from shardkv.raftlog.storage import read_hard_state
 from shardkv.raftlog.types import HardState, LogId, VotingMode
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.common.cuts import links_between
@@ -23,7 +23,7 @@ MAX_HEARTBEATS_TO_DETECT_ROLLBACK = 30
 """In how many heartbeat intervals the leader may hear from a rolled-back peer before the peer must have detected the
 rollback. The leader sends a check in each, and no link loses more than half of them."""
 
-DisksByPlace = dict[tuple[str, str], MemoryDisk]
+DisksByHostAndDatabase = dict[tuple[str, str], MemoryDisk]
 
 
 class DiskRollback:
@@ -37,12 +37,12 @@ class DiskRollback:
         self._name = group.names[peer]
         self._copy = {place: disk.copy() for place, disk in self._disks().items()}
 
-    def _disks(self) -> DisksByPlace:
+    def _disks(self) -> DisksByHostAndDatabase:
         return {place: disk for place, disk in self._world._disks.items() if place[0] == self._name}
 
-    def _hard_state(self, disks: DisksByPlace) -> HardState:
+    def _hard_state(self, disks: DisksByHostAndDatabase) -> HardState:
         with MemoryEngine(disks[self._name, "log"]).read() as txn:
-            return read_hard(txn)
+            return read_hard_state(txn)
 
     def _leader(self) -> CoreState | None:
         """Return the core state of the peer's leader if that leader knows of everything that the peer has acknowledged,
@@ -92,7 +92,7 @@ class DiskRollback:
         self._nemesis.start(self._group, self._peer)
         return noticed
 
-    def _swap_disks(self, disks: DisksByPlace) -> None:
+    def _swap_disks(self, disks: DisksByHostAndDatabase) -> None:
         self._group.crash(self._peer)
         self._world._disks.update(disks)
 

@@ -78,7 +78,7 @@ def draw_faults(seed: int) -> list[SimFault]:
 # --- crashes and pauses ----------------------------------------------------------------------------------------------
 
 
-async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[GroupAndPeer]) -> bool:
+async def crash_and_restart_peers(nemesis: Nemesis, rng: Random, seconds: float, peers: list[GroupAndPeer]) -> bool:
     """Crash `peers`, and restart them after `seconds` unless the faults have ended by then. If group 0 is a single
     server, it sometimes crashes too. Return whether the fault counts as having happened."""
     store = nemesis.cluster.store
@@ -101,13 +101,13 @@ async def crash(nemesis: Nemesis, rng: Random, seconds: float, peers: list[Group
 @register_fault("crash one", 3.0)
 async def crash_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a random peer."""
-    return await crash(nemesis, rng, seconds, nemesis.random_peers(rng))
+    return await crash_and_restart_peers(nemesis, rng, seconds, nemesis.random_peers(rng))
 
 
 @register_fault("crash a leader", 3.0)
 async def crash_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash the leader of a random group."""
-    return await crash(nemesis, rng, seconds, nemesis.leader(rng))
+    return await crash_and_restart_peers(nemesis, rng, seconds, nemesis.leader(rng))
 
 
 @register_fault("cut the power of a leader", 1.5)
@@ -116,7 +116,7 @@ async def crash_a_leader_silently(nemesis: Nemesis, rng: Random, seconds: float)
     peers = nemesis.leader(rng)
     for group, peer in peers:
         group.peers[peer].host._powered = False
-    return await crash(nemesis, rng, seconds, peers)
+    return await crash_and_restart_peers(nemesis, rng, seconds, peers)
 
 
 @register_fault("restart with the other lease setting", 1.0)
@@ -125,20 +125,22 @@ async def toggle_lease_reads(nemesis: Nemesis, rng: Random, seconds: float) -> b
     peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.random_peers(rng)
     for group, peer in peers:
         group._other_lease ^= {peer}
-    return await crash(nemesis, rng, seconds * rng.choice((0.0, 1.0)), peers)
+    return await crash_and_restart_peers(nemesis, rng, seconds * rng.choice((0.0, 1.0)), peers)
 
 
 @register_fault("crash a majority", 1.0)
 async def crash_a_majority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a majority of a group."""
-    return await crash(nemesis, rng, seconds, nemesis.random_majority(rng))
+    return await crash_and_restart_peers(nemesis, rng, seconds, nemesis.random_majority(rng))
 
 
 @register_fault("crash all", 0.6)
 async def crash_all(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash all peers of a group, or of all groups."""
     groups = nemesis.groups() if rng.random() < 0.5 else [nemesis.group(rng)]
-    return await crash(nemesis, rng, seconds, [(group, peer) for group in groups for peer in sorted(group.peers)])
+    return await crash_and_restart_peers(
+        nemesis, rng, seconds, [(group, peer) for group in groups for peer in sorted(group.peers)]
+    )
 
 
 @register_fault("crash new leaders", 2.0)
@@ -150,7 +152,7 @@ async def crash_new_leaders(nemesis: Nemesis, rng: Random, seconds: float) -> bo
 
     async def soon(peer: int) -> None:
         await trio.sleep(rng.expovariate(1 / 0.05))
-        await crash(nemesis, rng, rng.expovariate(1 / 0.3), [(group, peer)])
+        await crash_and_restart_peers(nemesis, rng, rng.expovariate(1 / 0.3), [(group, peer)])
 
     before = len(known)
     async with trio.open_nursery() as nursery:
@@ -204,7 +206,7 @@ async def crash_at_a_commit(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     return bool(died)
 
 
-async def pause(nemesis: Nemesis, seconds: float, peers: list[GroupAndPeer]) -> bool:
+async def pause_peers(nemesis: Nemesis, seconds: float, peers: list[GroupAndPeer]) -> bool:
     """Pause these peers, like SIGSTOP."""
     hosts = [group.peers[peer].host for group, peer in peers]
     for host in hosts:
@@ -219,13 +221,13 @@ async def pause(nemesis: Nemesis, seconds: float, peers: list[GroupAndPeer]) -> 
 @register_fault("pause", 2.0)
 async def pause_one(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Pause a random peer."""
-    return await pause(nemesis, seconds, nemesis.random_peers(rng))
+    return await pause_peers(nemesis, seconds, nemesis.random_peers(rng))
 
 
 @register_fault("pause a leader", 2.0)
 async def pause_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Pause the leader of a random group."""
-    return await pause(nemesis, seconds, nemesis.leader(rng))
+    return await pause_peers(nemesis, seconds, nemesis.leader(rng))
 
 
 @register_fault("pause a leader that waits for answers", 3.0)
@@ -244,7 +246,7 @@ async def pause_in_heartbeat_round(nemesis: Nemesis, rng: Random, seconds: float
         # The leader may have sent nothing in time, or another fault may have crashed it meanwhile.
         if not waiting.cancelled_caught and peer in group.peers:
             pause_s = group._config.election_max_s - rng.uniform(1.0, 1.2) * group._config.heartbeat_s
-            return await pause(nemesis, pause_s, [(group, peer)])
+            return await pause_peers(nemesis, pause_s, [(group, peer)])
     return False
 
 
@@ -267,7 +269,7 @@ async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> boo
     return await nemesis.cut(seconds, links)
 
 
-def _some_followers(group: SimGroup, leader: int, rng: Random) -> list[str]:
+def _choose_follower_hosts(group: SimGroup, leader: int, rng: Random) -> list[str]:
     """Return the host names of the running followers of `leader`: all of them half of the time, and otherwise a random
     subset."""
     names = [group.names[peer] for peer in sorted(group.peers) if peer != leader]
@@ -278,7 +280,7 @@ def _some_followers(group: SimGroup, leader: int, rng: Random) -> list[str]:
 async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Break some followers' connections to a leader, which stays up and accepts their new dials."""
     for group, leader in nemesis.leader(rng):
-        names = _some_followers(group, leader, rng)
+        names = _choose_follower_hosts(group, leader, rng)
         for name in names:
             nemesis.world.net._break(name, group.names[leader])
         return bool(names)
@@ -290,7 +292,7 @@ async def refuse_dials(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Let a firewall reject some followers' connections to a leader. To them it looks killed, but it is up, and clients
     reach it. This does nothing over TCP, because the simulated sockets have no firewall."""
     for group, leader in [] if nemesis.params.tcp else nemesis.leader(rng):
-        names, target = _some_followers(group, leader, rng), group.names[leader]
+        names, target = _choose_follower_hosts(group, leader, rng), group.names[leader]
         affected = [(name, f"its dials to {target} are refused") for name in names]
         with nemesis.world.net._firewall_rejecting(names, target), nemesis.recording_fault("cut", affected):
             await trio.sleep(seconds)
@@ -387,7 +389,7 @@ async def one_way_cut(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 
 @register_fault("cut a group from another", 1.5)
-async def cut_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+async def cut_off_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a group off from another one, or from the clients."""
     groups = nemesis.groups()
     one = rng.choice(groups)
@@ -396,7 +398,7 @@ async def cut_a_group(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
 
 @register_fault("bad link", 2.0)
-async def bad_link(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+async def degrade_a_link(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Make one link between two peers lose and delay many messages, in one direction or both."""
     net, names = nemesis.world.net, list(nemesis.group(rng).names.values())
     if len(names) < 2:
@@ -450,7 +452,7 @@ async def blackhole_connections(nemesis: Nemesis, rng: Random, seconds: float) -
 # --- disks -----------------------------------------------------------------------------------------------------------
 
 
-async def bad_disk(
+async def degrade_a_disk(
     nemesis: Nemesis, rng: Random, seconds: float, text: str, *, stall: float = 0.0, error: float = 0.0
 ) -> bool:
     """Degrade the disk of one peer, often a leader, for `seconds`. `stall` and `error` are the shares of commits that
@@ -471,13 +473,13 @@ async def bad_disk(
 @register_fault("disk stalls", 2.0)
 async def disk_stalls(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Make some commits of one peer take up to a second longer."""
-    return await bad_disk(nemesis, rng, seconds, "the disk stalls", stall=0.2)
+    return await degrade_a_disk(nemesis, rng, seconds, "the disk stalls", stall=0.2)
 
 
 @register_fault("disk hangs", 0.4)
 async def disk_hangs(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Make one peer's disk hang for so long that the peer ends itself."""
-    return await bad_disk(nemesis, rng, seconds, "the disk hangs", stall=1.0)
+    return await degrade_a_disk(nemesis, rng, seconds, "the disk hangs", stall=1.0)
 
 
 @register_fault("slow state", 0.7, tcp=True)
@@ -496,11 +498,11 @@ async def slow_state_commits(nemesis: Nemesis, rng: Random, seconds: float) -> b
 @register_fault("disk errors", 1.0)
 async def disk_errors(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Make some commits of one peer fail, which ends the peer."""
-    return await bad_disk(nemesis, rng, seconds, "the disk fails", error=0.2)
+    return await degrade_a_disk(nemesis, rng, seconds, "the disk fails", error=0.2)
 
 
 @register_fault("no space", 0.7)
-async def no_space(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+async def fill_disks(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Make the disk of a leader, or the disks of a majority, nearly full. Half of the time another program then takes
     the remaining space."""
     peers = nemesis.random_majority(rng) if rng.random() < 0.5 else nemesis.leader(rng)
@@ -595,7 +597,7 @@ async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seco
 # majority: if more disks are damaged at once, acknowledged data may really be lost.
 
 
-def _choose_peer_to_damage(nemesis: Nemesis, rng: Random) -> GroupAndPeer | None:
+def _reserve_peer_to_damage(nemesis: Nemesis, rng: Random) -> GroupAndPeer | None:
     for group, peer in nemesis.random_peers(rng):
         name = group.names[peer]
         if name not in nemesis.damaged and nemesis.has_quorum_without(group, name):
@@ -608,7 +610,7 @@ def _choose_peer_to_damage(nemesis: Nemesis, rng: Random) -> GroupAndPeer | None
 async def corrupt_and_repair_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Flip a bit on a peer's disk, and wait until the peer is repaired. It finds the damage in a scrub, at a restart,
     or when it reads the record."""
-    chosen = _choose_peer_to_damage(nemesis, rng)
+    chosen = _reserve_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
     group, peer = chosen
@@ -688,7 +690,7 @@ async def _wait_until_repaired(nemesis: Nemesis, group: SimGroup, peer: int) -> 
 async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Delete a peer's disk, and have its group admit a replacement. If the group cannot do so in time, the peer counts
     as lost."""
-    chosen = _choose_peer_to_damage(nemesis, rng)
+    chosen = _reserve_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
     group, peer = chosen
@@ -709,7 +711,7 @@ async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 @register_fault("put back to an old copy", 2.0)
 async def roll_back_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Copy the disks of a peer, and later start it from the copy. See `DiskRollback`."""
-    chosen = _choose_peer_to_damage(nemesis, rng)
+    chosen = _reserve_peer_to_damage(nemesis, rng)
     if chosen is None:
         return False
     group, peer = chosen
@@ -738,7 +740,7 @@ async def transfer_leadership(nemesis: Nemesis, rng: Random, seconds: float) -> 
 
 
 @register_fault("compact", 2.0)
-async def compact(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+async def compact_a_leaders_log(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Compact the log of a leader completely for a while, so that peers that are behind need a snapshot."""
     for group, peer in nemesis.leader(rng):
         with nemesis.compacting(group.peers[peer].node):
@@ -766,7 +768,7 @@ async def crash_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> b
 
 
 @register_fault("cut a controller", 1.5)
-async def cut_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+async def isolate_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a controller off from everybody."""
     names = list(_client_side_reconfigurers(nemesis))
     return bool(names) and await nemesis.cut(seconds, links_between([rng.choice(names)], nemesis.world.net.hosts))

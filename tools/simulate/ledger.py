@@ -38,7 +38,7 @@ from shardkv.wire.protocol import (
     decode_command,
 )
 
-CORRUPTIBLE_VALUE = b"the right value"
+VALUE_CORRUPTED_IN_MOVES = b"the right value"
 """A marker value that the source of a move corrupts in the pages it sends, while `Ledger.wrong_pages` is set."""
 
 
@@ -69,7 +69,7 @@ class Ledger:
         self.copies: set[tuple[int, bytes]] = set()
         """The (group, scope) of each copy of a shard that received pages while `wrong_pages` was set."""
         self.wrong_pages = False
-        """While this is set, the sources of moves send another value instead of `CORRUPTIBLE_VALUE`."""
+        """While this is set, the sources of moves send another value instead of `VALUE_CORRUPTED_IN_MOVES`."""
         self.min_page_bytes = 0
         """The minimum page size in bytes that the source of a move uses, even if it is asked for less. 0 means no
         minimum."""
@@ -242,9 +242,9 @@ class RecordingMachine(GroupMachine):
         return max(max_bytes, self._ledger.min_page_bytes) if self._ledger.min_page_bytes else max_bytes
 
     def _maybe_corrupt_page(self, reply: list[Any], shard: int, num: int) -> list[Any]:
-        if self._ledger.wrong_pages and reply[0] == Code.OK and CORRUPTIBLE_VALUE in reply[2]:
+        if self._ledger.wrong_pages and reply[0] == Code.OK and VALUE_CORRUPTED_IN_MOVES in reply[2]:
             self._ledger.damaged.add((shard, num))
-            reply[2] = reply[2].replace(CORRUPTIBLE_VALUE, CORRUPTIBLE_VALUE.upper())
+            reply[2] = reply[2].replace(VALUE_CORRUPTED_IN_MOVES, VALUE_CORRUPTED_IN_MOVES.upper())
         return reply
 
 

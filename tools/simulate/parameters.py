@@ -21,7 +21,7 @@ from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
-MAX_COMMIT_TIME_S = 0.45
+MAX_DISK_COMMIT_S = 0.45
 """The longest time that a commit takes without a fault. With slower disks the last phase would not end in time."""
 
 FAULT_PHASE_MAX_EVENTS, TCP_FAULT_PHASE_MAX_EVENTS = 10_000, 7_000
@@ -322,7 +322,7 @@ def _draw_disk(of: RngByProperty, election_min_s: float) -> DiskConditions:
     # 0.0034 s is two commits at the usual speed, each with its announcement.
     slow = min(of("slow disks").choice((1, 1, 10, 40, 100)), election_min_s / 0.0034)
     if of("disks slower than elections").random() < 0.08:
-        slow = min(of("how much slower").uniform(0.7, 1.4) * election_min_s, MAX_COMMIT_TIME_S) / 0.0012
+        slow = min(of("how much slower").uniform(0.7, 1.4) * election_min_s, MAX_DISK_COMMIT_S) / 0.0012
     commit_s = (0.0003 * slow, 0.0012 * slow)
     at_once = commit_s[1] < FAST_COMMIT_S and of("commits at once").random() < 0.6
     return DiskConditions(commit_s=commit_s, announce_s=(0.0001 * slow, 0.0005 * slow), at_once=at_once)

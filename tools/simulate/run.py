@@ -63,7 +63,12 @@ granted by `shardkv.tools.simulate.catch_up_deadlines`."""
 RUN_MAX_CPU_S = 300.0
 """The CPU time limit of one seed. A seed that needs more has stopped advancing virtual time, and would never end."""
 
-PASSED, VIOLATION, NO_CONVERGENCE, VERDICT_UNEXPECTED_EXCEPTION = "passed", "violation", "no convergence", "crash"
+VERDICT_PASSED, VERDICT_VIOLATION, VERDICT_NO_CONVERGENCE, VERDICT_UNEXPECTED_EXCEPTION = (
+    "passed",
+    "violation",
+    "no convergence",
+    "crash",
+)
 
 
 class NoConvergence(Exception):
@@ -76,7 +81,7 @@ class SeedOutcome:
     say how long the run took."""
 
     seed: int
-    verdict: str = PASSED
+    verdict: str = VERDICT_PASSED
     check: str = ""
     text: str = ""
     shape: str = ""
@@ -149,9 +154,9 @@ def record_failure(outcome: SeedOutcome, error: BaseException) -> None:
     outcome.text = f"{type(worst).__name__}: {worst}"
     outcome.check = type(worst).__name__
     if isinstance(worst, AssertionError):
-        outcome.verdict = VIOLATION
+        outcome.verdict = VERDICT_VIOLATION
     elif isinstance(worst, NoConvergence | trio.TooSlowError):
-        outcome.verdict = NO_CONVERGENCE
+        outcome.verdict = VERDICT_NO_CONVERGENCE
     else:
         outcome.verdict = VERDICT_UNEXPECTED_EXCEPTION
         where = worst.__traceback__

@@ -16,11 +16,16 @@ from shardkv.tools.common.page import (
     Page,
     Span,
     SpanKind,
-    group_name,
+    group_heading,
     role_spans,
 )
-from shardkv.tools.simulate.run import PASSED, SeedOutcome, SeedRun
-from shardkv.tools.testkit.history.html_report import OPERATION_SPAN_KINDS, operation_span, shortened, timeline_for_key
+from shardkv.tools.simulate.run import VERDICT_PASSED, SeedOutcome, SeedRun
+from shardkv.tools.testkit.history.html_report import (
+    OPERATION_SPAN_KINDS,
+    operation_span,
+    shorten_middle,
+    timeline_for_key,
+)
 
 SPAN_KINDS = (
     SpanKind("fault", "a fault", colour=3, told=True),
@@ -67,7 +72,7 @@ class SeedTimeline:
             self._faults.append(Span("fault", now, now + float(target), f"for {target} s", source))
             self._add_line(now, f"fault: {source}, for {target} s")
         elif kind == "client":
-            self._add_line(now, shortened(f"{source}: {target}"))
+            self._add_line(now, shorten_middle(f"{source}: {target}"))
 
     def _record_role(self, gid: int, peer: int, role: str, term: int) -> None:
         assert self._run is not None
@@ -105,7 +110,7 @@ class SeedTimeline:
             ],
             f"{outcome.shape}. {outcome.operations} operations in {outcome.virtual_s:.1f} virtual seconds.",
             outcome.verdict,
-            outcome.verdict != PASSED,
+            outcome.verdict != VERDICT_PASSED,
             outcome.text.splitlines(),
         ).html()
 
@@ -119,4 +124,4 @@ class SeedTimeline:
                     if one.peer == name:
                         text = f"{one.text} ({one.begin:.3f} to {one.end:.3f} s)"
                         spans.append(Span(one.kind, one.begin, one.end, text))
-                yield Lane(name, spans, group_name(int(name.split("-")[1])))
+                yield Lane(name, spans, group_heading(int(name.split("-")[1])))

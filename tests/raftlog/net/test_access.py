@@ -16,7 +16,7 @@ from shardkv.raftlog.net.access import (
     Role,
     Token,
     caller_proof,
-    is_proven,
+    is_valid_caller_proof,
     server_proof,
     token_id,
     transcript,
@@ -31,7 +31,7 @@ from shardkv.raftlog.net.frames import (
     Welcome,
     decode_hello,
     decode_welcome,
-    frame,
+    encode_frame,
 )
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import ClientHandshake
@@ -47,19 +47,19 @@ TOKENS = st.binary(min_size=32, max_size=32).map(Token)
 @given(TOKENS, TOKENS, st.binary(max_size=40), st.binary(max_size=16))
 def test_only_who_has_the_token_can_prove_it(token: Token, other: Token, hello: bytes, nonce: bytes) -> None:
     proof = caller_proof(token, hello, nonce)
-    assert is_proven(token.verifier, hello, nonce, proof)
+    assert is_valid_caller_proof(token.verifier, hello, nonce, proof)
     assert token.secret not in proof and token.verifier not in proof
-    assert not is_proven(token.verifier, hello + b"x", nonce, proof)
-    assert not is_proven(token.verifier, hello, nonce + b"x", proof)
-    assert not is_proven(token.verifier, hello, nonce, proof[:-1])
+    assert not is_valid_caller_proof(token.verifier, hello + b"x", nonce, proof)
+    assert not is_valid_caller_proof(token.verifier, hello, nonce + b"x", proof)
+    assert not is_valid_caller_proof(token.verifier, hello, nonce, proof[:-1])
     if other != token:
-        assert not is_proven(token.verifier, hello, nonce, caller_proof(other, hello, nonce))
+        assert not is_valid_caller_proof(token.verifier, hello, nonce, caller_proof(other, hello, nonce))
 
 
 def test_a_verifier_is_no_token() -> None:
     """Who has read a server's settings can't connect with them."""
     thief = Token(USER.verifier)
-    assert not is_proven(USER.verifier, b"hello", b"nonce", caller_proof(thief, b"hello", b"nonce"))
+    assert not is_valid_caller_proof(USER.verifier, b"hello", b"nonce", caller_proof(thief, b"hello", b"nonce"))
     assert USER.text not in repr(USER) and repr(USER.secret) not in repr(USER)
 
 
@@ -187,7 +187,7 @@ async def test_a_client_can_be_no_peer() -> None:
         async with trio.open_nursery() as nursery:
             _, address = await opened(nursery)
             meeting = ClientHandshake(Hello(ConnectionKind.PEER, CLUSTER, 1, sender=1, incarnation=1), USER)
-            challenge, *_ = await exchange(address, meeting.hello, frame(b"x" * 32))
+            challenge, *_ = await exchange(address, meeting.hello, encode_frame(b"x" * 32))
             assert decode_welcome(challenge).answer is HandshakeStatus.PROVE
             transport = TcpTransport(CLUSTER, 1, 1, 1, {0: address, 1: address}, Random(1), USER)
             refused: list[str] = []
@@ -229,7 +229,7 @@ async def test_a_stranger_does_not_learn_the_cluster_by_another_protocol() -> No
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             _, address = await opened(nursery)
-            strange = frame(dumps([MAGIC, [9, 9], 2, b"", 1, 0, 0, 0, b"", b""]))
+            strange = encode_frame(dumps([MAGIC, [9, 9], 2, b"", 1, 0, 0, 0, b"", b""]))
             (told,) = await exchange(address, strange)
             assert decode_welcome(told).answer is HandshakeStatus.WRONG_PROTOCOL and CLUSTER not in told
             nursery.cancel_scope.cancel()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net.frames import (
-    BATCH_BYTES,
+    BATCH_FRAME_TARGET_BYTES,
     MAX_BATCH_ITEMS,
     MAX_FRAME_BYTES,
     MAX_ITEM_BYTES,
@@ -31,10 +31,10 @@ from shardkv.raftlog.net.frames import (
     decode_requests,
     decode_welcome,
     encode_batch,
+    encode_frame,
     encode_message_bytes,
     encode_reply,
     encode_request,
-    frame,
     split_into_smaller_frames,
 )
 
@@ -53,7 +53,7 @@ def only(frames: list[bytes]) -> bytes:
 @pytest.mark.medium
 @given(st.lists(st.binary(max_size=50), max_size=8), st.data())
 def test_any_cut_of_a_stream_gives_the_same_frames(bodies: list[bytes], data: st.DataObject) -> None:
-    stream = b"".join(frame(body) for body in bodies)
+    stream = b"".join(encode_frame(body) for body in bodies)
     deframer = Deframer()
     found: list[bytes] = []
     while stream:
@@ -65,16 +65,16 @@ def test_any_cut_of_a_stream_gives_the_same_frames(bodies: list[bytes], data: st
 
 def test_long_frames_come_whole_out_of_short_reads() -> None:
     bodies = [bytes([number]) * size for number, size in enumerate((200_000, 0, 1, 70_000, 3))]
-    stream = b"".join(frame(body) for body in bodies)
+    stream = b"".join(encode_frame(body) for body in bodies)
     for read in (1 << 16, 65_537, 999):
         deframer = Deframer()
         assert [b for at in range(0, len(stream), read) for b in deframer.feed(stream[at : at + read])] == bodies
-        assert deframer.feed(frame(b"next")) == [b"next"]
+        assert deframer.feed(encode_frame(b"next")) == [b"next"]
 
 
 def test_a_length_above_the_limit_is_refused_as_soon_as_it_is_seen() -> None:
     deframer = Deframer(10)
-    assert deframer.feed(frame(bytes(10)) + b"\0\0\0") == [bytes(10)]
+    assert deframer.feed(encode_frame(bytes(10)) + b"\0\0\0") == [bytes(10)]
     with pytest.raises(FrameError, match="11 bytes; at most 10"):
         deframer.feed(b"\x0b")
     with pytest.raises(FrameError, match="4294967295"):
@@ -83,7 +83,7 @@ def test_a_length_above_the_limit_is_refused_as_soon_as_it_is_seen() -> None:
 
 def test_a_frame_above_the_limit_is_not_made() -> None:
     with pytest.raises(FrameError):
-        frame(bytes(MAX_FRAME_BYTES + 1))
+        encode_frame(bytes(MAX_FRAME_BYTES + 1))
     with pytest.raises(FrameError):
         encode_batch([bytes(MAX_FRAME_BYTES)])
 
@@ -229,7 +229,7 @@ def test_replies_to_puts_and_gets_are_encoded_as_any_other_value(call: int, body
 
 
 def test_a_batch_is_cut_into_frames_by_bytes_and_by_items() -> None:
-    large = [encode_request(number, 1, [bytes(BATCH_BYTES // 3)]) for number in range(5)]
+    large = [encode_request(number, 1, [bytes(BATCH_FRAME_TARGET_BYTES // 3)]) for number in range(5)]
     assert [len(decode_requests(one[4:])) for one in encode_batch(large)] == [2, 2, 1]
     small = [encode_message_bytes(Heartbeat(1, 1))] * (MAX_BATCH_ITEMS + 1)
     assert [len(decode_messages(one[4:])) for one in encode_batch(small)] == [MAX_BATCH_ITEMS, 1]

@@ -24,7 +24,7 @@ from shardkv.raftlog.messages import AppendReply, Heartbeat, VoteReply
 from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import AcceptedTokens, Role, Token
 from shardkv.raftlog.net.base import Request, TooLong, WrongServer
-from shardkv.raftlog.net.client_connection import TOKEN_PAUSE_AFTER_CLIENT_FAULT_S, Quota
+from shardkv.raftlog.net.client_connection import TOKEN_PAUSE_AFTER_CLIENT_FAULT_S, TokenQuota
 from shardkv.raftlog.net.frames import (
     KEEPALIVE_CALL_ID,
     MAX_FRAME_BYTES,
@@ -36,9 +36,9 @@ from shardkv.raftlog.net.frames import (
     decode_replies,
     decode_welcome,
     encode_batch,
+    encode_frame,
     encode_message_bytes,
     encode_request,
-    frame,
 )
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -241,7 +241,7 @@ async def test_who_does_not_say_who_it_is_is_closed() -> None:
         (MAX_FRAME_BYTES + 1).to_bytes(4, "big"),
         b"\0\0\0\1\xff",
         b"\0\0\0\0",
-        frame(dumps([[-300, 1, [b"key"]]])),  # a request with a number that no reply could have
+        encode_frame(dumps([[-300, 1, [b"key"]]])),  # a request with a number that no reply could have
     ],
 )
 async def test_a_frame_that_none_can_be_ends_the_connection_at_once(hello: Hello, attack: bytes) -> None:
@@ -321,7 +321,7 @@ async def test_the_reason_for_closing_a_connection_is_short(size: int) -> None:
     request."""
     async with port() as (world, _, _):
         stream, _ = await call(world, CLIENT)
-        await stream.send_all(frame(b"\x81\x83\x01\x01\x81\xa2" + 2 * (dumps(bytes(size)) + b"\0")))
+        await stream.send_all(encode_frame(b"\x81\x83\x01\x01\x81\xa2" + 2 * (dumps(bytes(size)) + b"\0")))
         await told(world, "Duplicate" if size < 1 << 20 else "bytes of text")
         assert len(world.troubles[0]) < 400
 
@@ -330,7 +330,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
     """However many connections use it."""
     served: list[float] = []
 
-    async def connection(share: Quota) -> None:
+    async def connection(share: TokenQuota) -> None:
         while True:
             await share.wait(lambda: True)
             served.append(trio.current_time())
@@ -338,7 +338,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
             await trio.lowlevel.checkpoint()
 
     async def main() -> None:
-        share = Quota(ServerLimits())
+        share = TokenQuota(ServerLimits())
         with trio.move_on_after(6):
             async with trio.open_nursery() as nursery:
                 for _ in range(40):
@@ -350,7 +350,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
 
 async def test_work_after_a_request_was_taken_counts_for_its_token(autojump_clock: trio.testing.MockClock) -> None:
     """To decode a put is a tenth of its work. If only that counted, a token could take nearly all the time."""
-    share = Quota(ServerLimits(turn_requests=4), worked_s=trio.current_time)
+    share = TokenQuota(ServerLimits(turn_requests=4), worked_s=trio.current_time)
     share.unanswered = 4
     async with trio.open_nursery() as nursery:
         nursery.start_soon(share.wait, lambda: True)
@@ -428,7 +428,7 @@ async def test_a_token_waits_after_a_fault_and_others_do_not(mock_clock: trio.te
         other, first, second = await connection(MODEST), await connection(GREEDY), await connection(GREEDY)
         await other.send_all(calls(6))
         await requests.wait_count(1)
-        await first.send_all(frame(b"nonsense"))
+        await first.send_all(encode_frame(b"nonsense"))
         await ended(first)
         await second.send_all(calls(5))
         await other.send_all(calls(6))

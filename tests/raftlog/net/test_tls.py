@@ -196,7 +196,7 @@ async def test_a_broken_record_ends_one_connection_and_nothing_else() -> None:
 
 async def test_other_machines_must_encrypt(monkeypatch: pytest.MonkeyPatch) -> None:
     # As if all callers were on other machines.
-    monkeypatch.setattr(server_handshake, "is_same_machine", lambda stream: False)
+    monkeypatch.setattr(server_handshake, "is_loopback_connection", lambda stream: False)
     plain = Token(SECRET.secret, encrypt=False)
     troubles: list[str] = []
     with trio.fail_after(30):

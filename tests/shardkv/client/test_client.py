@@ -13,7 +13,7 @@ import trio.testing
 
 import shardkv
 from shardkv.client.api import Client
-from shardkv.client.in_flight import InFlightBytes
+from shardkv.client.in_flight import InFlightByteLimiter
 from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
@@ -327,7 +327,7 @@ def test_a_silent_group_does_not_hold_up_large_values_for_others() -> None:
 
 
 async def test_what_is_on_its_way_is_limited_by_its_bytes() -> None:
-    room = InFlightBytes(1000)
+    room = InFlightByteLimiter(1000)
     inside: list[int] = []
 
     async def one(size: int) -> None:
@@ -351,7 +351,7 @@ async def test_what_is_on_its_way_is_limited_by_its_bytes() -> None:
 
 
 async def test_a_value_of_unknown_size_counts_as_those_before_it() -> None:
-    room = InFlightBytes(6400)
+    room = InFlightByteLimiter(6400)
     assert await room.enter() == 100, "so that as many as ever begin at once"
     room.learn_size(3000)
     assert await room.enter() == 3000

@@ -20,7 +20,7 @@ import shardkv
 from shardkv import txn
 from shardkv.client import drivers, group_caller, scan
 from shardkv.client.api import find_token
-from shardkv.client.in_flight import InFlightBytes
+from shardkv.client.in_flight import InFlightByteLimiter
 from shardkv.client.router import Router
 from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, ShardSession
 from shardkv.raftlog.codec import dumps, dumps_interrupt_safe
@@ -702,7 +702,7 @@ def test_a_handler_has_the_whole_client_while_its_thread_is_in_a_connection(clus
 
 def test_nobody_waits_for_the_bytes_of_a_caller():
     async def main():
-        room = InFlightBytes(1000)
+        room = InFlightByteLimiter(1000)
         assert room.try_enter_from_thread("paused", 1000) and not room.try_enter_from_thread("other", 1000)
         assert await room.enter(1000, 0.0) == 1000
 

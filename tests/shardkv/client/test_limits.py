@@ -10,7 +10,7 @@ import trio
 from shardkv import txn
 from shardkv.client import group_caller
 from shardkv.client.api import Client, make_group_client
-from shardkv.client.in_flight import InFlightBytes, call_each
+from shardkv.client.in_flight import InFlightByteLimiter, call_each_concurrently
 from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, SESSION_TICK_FRESH_FOR_S
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
@@ -22,7 +22,7 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
+from shardkv.wire.limits import MAX_ENCODED_COMMAND_BYTES, MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.wire.protocol import Method, Transact
 
 
@@ -64,7 +64,7 @@ def test_a_server_that_tells_no_tick_is_asked_once_and_takes_writes(refusal: Cod
         methods: list[int] = []
         world._host("older").serve(0, answer)
         kv = client_of(world, "client", ["older"])
-        assert await call_each("ab", lambda key: kv.put(key, b"")) == {"a": 7, "b": 7}
+        assert await call_each_concurrently("ab", lambda key: kv.put(key, b"")) == {"a": 7, "b": 7}
         assert methods == [Method.TICK, Method.WRITE, Method.WRITE]
 
     simulate(body)
@@ -163,7 +163,7 @@ def test_cancelled_writes_give_their_places_back_and_a_lock_goes_first() -> None
 
 def test_a_call_without_a_deadline_holds_up_no_other_beyond_its_own() -> None:
     async def body(world: SimWorld) -> None:
-        room = InFlightBytes(1000)
+        room = InFlightByteLimiter(1000)
         await room.enter(1000)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(room.enter, 1000, None)
@@ -186,7 +186,7 @@ async def test_an_unexpected_error_of_one_key_is_raised_as_it_is() -> None:
         return 1 / key
 
     with pytest.raises(ZeroDivisionError):
-        await call_each(range(100), call)
+        await call_each_concurrently(range(100), call)
 
 
 # --- too large -------------------------------------------------------------------------------------------------------
@@ -195,8 +195,8 @@ async def test_an_unexpected_error_of_one_key_is_raised_as_it_is() -> None:
 @pytest.mark.parametrize(
     ("steps", "limit"),
     [
-        ([txn.put("k", bytes(MAX_VALUE_BYTES))] * 2, COMMAND_BYTES_MAX),
-        ([txn.put("k", bytes(MAX_VALUE_BYTES))] * 9, COMMAND_BYTES_MAX),
+        ([txn.put("k", bytes(MAX_VALUE_BYTES))] * 2, MAX_ENCODED_COMMAND_BYTES),
+        ([txn.put("k", bytes(MAX_VALUE_BYTES))] * 9, MAX_ENCODED_COMMAND_BYTES),
         ([txn.get("k")] * (MAX_STEPS + 1), MAX_STEPS),
     ],
 )

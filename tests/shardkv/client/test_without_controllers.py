@@ -19,7 +19,7 @@ from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
-from shardkv.wire.replies import Hint
+from shardkv.wire.replies import WrongGroupHint
 from tests.support.waiting import LIMIT_S
 
 
@@ -102,7 +102,9 @@ def test_a_wrong_hint_does_not_keep_a_call_from_its_group(is_up: bool) -> None:
         stop_controllers(cluster)
         if not is_up:
             cluster.group(3 - right).crash(*cluster.group(3 - right).names)
-        assert kv._router.record_hint(shard_of(b"k", 2), Hint(2, 3 - right, cluster.group(3 - right)._addresses))
+        assert kv._router.record_hint(
+            shard_of(b"k", 2), WrongGroupHint(2, 3 - right, cluster.group(3 - right)._addresses)
+        )
         assert await kv.put("k", b"2") == 2
         assert kv._router.owner(b"k") == right
 

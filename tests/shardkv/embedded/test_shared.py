@@ -17,7 +17,7 @@ from shardkv.embedded.server import FolderServer
 from shardkv.embedded.shared_lock_queues import WAITER_STARVED_AFTER_S
 from shardkv.store import multi_process
 from shardkv.store.data_file import record_failed_commit
-from shardkv.store.directory import has_owner, locked_by_others
+from shardkv.store.directory import has_foreign_byte_lock, has_owner
 from shardkv.tools.cli.main import cli
 from tests.shardkv.embedded.conftest import store_of
 from tests.support.waiting import until
@@ -153,7 +153,7 @@ def test_a_process_that_releases_a_lock_gives_way_to_a_waiter_of_another(kv, oth
     monkeypatch.setattr("shardkv.embedded.shared_lock_queues.YIELD_TO_OTHER_PROCESS_FOR_S", 3600)
     with kv.lock("job", ttl=3600):
         other.send("(lock := kv.lock('job', ttl=3600)).__enter__(), kv.add('n'), lock.__exit__(None, None, None)")
-        until(lambda: locked_by_others(store_of(kv)._engine.owner, 1 << 40, 0))
+        until(lambda: has_foreign_byte_lock(store_of(kv)._engine.owner, 1 << 40, 0))
         since = time.monotonic()
         until(lambda: time.monotonic() > since + WAITER_STARVED_AFTER_S + 0.002)
     with kv.lock("job", ttl=3600):
@@ -220,14 +220,14 @@ def test_a_process_may_fork_in_the_middle_of_a_commit(folder):
 def test_sharing_is_refused_where_it_is_not_safe(folder, other, monkeypatch):
     for target, name, value, why in (
         (sys, "platform", "darwin", "needs Linux"),
-        (multi_process, "_file_system", lambda path: "nfs4", "local file system, and this one is nfs4"),
+        (multi_process, "_file_system_type", lambda path: "nfs4", "local file system, and this one is nfs4"),
     ):
         with monkeypatch.context() as patch, pytest.raises(shardkv.Refused, match=why):
             patch.setattr(target, name, value)
             shardkv.open_sync(folder, shared=True)
     with pytest.raises(TypeError, match="True or False"):
         shardkv.open_sync(folder, shared="false")
-    assert not folder.exists() and multi_process._file_system(folder / "/proc") == "proc"
+    assert not folder.exists() and multi_process._file_system_type(folder / "/proc") == "proc"
     with shardkv.open_sync(folder, shared=True) as kv:
         with monkeypatch.context() as patch, pytest.raises(shardkv.Unavailable, match="this kernel lacks"):
             patch.setattr("shardkv.store.directory.lock_range", lambda *args: None)

@@ -13,8 +13,8 @@ from shardkv.wire.codes import Code
 from shardkv.wire.limits import (
     MAX_CLOCK_SKEW_MS,
     MAX_PAGE_BYTES,
-    MAX_RESULT_BYTES,
     MAX_SHARD_CHUNK_BYTES,
+    MAX_TXN_RESULT_BYTES,
     MAX_VALUE_BYTES,
 )
 from shardkv.wire.protocol import (
@@ -65,7 +65,7 @@ def test_an_append_may_fill_a_value_and_reads_may_fill_a_reply():
     box.do(Put(b"{k}", bytes(MAX_VALUE_BYTES - 1)))
     assert [do(box, AppendStep(b"{k}", b"x")) for _ in range(2)] == [[MAX_VALUE_BYTES], Code.TOO_LARGE]
     for more in (0, 1):
-        box.do(Put(b"{k}2", bytes(MAX_RESULT_BYTES - MAX_VALUE_BYTES - 2 * 32 + more)))
+        box.do(Put(b"{k}2", bytes(MAX_TXN_RESULT_BYTES - MAX_VALUE_BYTES - 2 * 32 + more)))
         assert (do(box, GetStep(b"{k}"), GetStep(b"{k}2")) == Code.TOO_LARGE) == more
 
 

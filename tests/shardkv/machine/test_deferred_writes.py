@@ -14,7 +14,7 @@ from shardkv.raftlog.storage import init_empty_state, state_tables, write_slot_s
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.protocol import DeleteShard, Freeze, Install, Put, encode_command
-from shardkv.wire.shard_copy import summary_without_source
+from shardkv.wire.shard_copy import new_empty_shard_summary
 
 
 def new() -> tuple[Rsm, MemoryEngine]:
@@ -36,7 +36,7 @@ def test_nothing_from_before_a_snapshot_is_written_over_it(looked: bool) -> None
     """A peer has applied a put when a snapshot comes, in which the shard has moved away. It must not serve the
     shard."""
     log = [
-        entry(1, plain(encode_command(Install(0, 1, summary_without_source(1))))),
+        entry(1, plain(encode_command(Install(0, 1, new_empty_shard_summary(1))))),
         entry(2, Operation(7, 1, 1, 0, encode_command(Put(b"k", b"v", None)))),
         entry(3, plain(encode_command(Freeze(0, 2, 2, ("elsewhere",))))),
         entry(4, plain(encode_command(DeleteShard(0, 2)))),

@@ -27,7 +27,7 @@ from shardkv.wire.protocol import (
     Revoke,
     encode_command,
 )
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, summary_without_source, unpack_summary
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, ShardSummary, encode_entries, new_empty_shard_summary, unpack_summary
 from tests.shardkv.boxes import Box, install_empty, move
 
 MACHINE: StateMachine = GroupMachine()
@@ -146,12 +146,12 @@ def test_a_shard_that_belonged_to_nobody_remembers_that_it_forgot() -> None:
     assert send(box, 5, 1, Put(HERE[0], b"v", 0)) == [Code.OK, 1, 1]
     assert box.do(Delete(HERE[0]))[0] == Code.OK
     assert box.do(Freeze(SHARD, 2, 0, ()))[0] == box.do(DeleteShard(SHARD, 2))[0] == Code.OK
-    assert box.do(Install(SHARD, 3, summary_without_source(3))) == [Code.OK]
+    assert box.do(Install(SHARD, 3, new_empty_shard_summary(3))) == [Code.OK]
     code, tick = send(box, 5, 1, Put(HERE[0], b"v", 0))
     assert (code, tick) == (Code.SESSION_EXPIRED, 3 << 40) and box.get(HERE[0]) == [Code.NO_KEY]
     assert send(box, 6, 1, Put(HERE[0], b"w", 0), as_of=tick) == [Code.OK, tick + 1, tick + 1]
-    assert summary_without_source(1) == EMPTY_SUMMARY, "before the first change nobody can have written"
-    assert unpack_summary(list(summary_without_source(MAX_CONFIG_NUM))).tick == MAX_CONFIG_NUM << 40
+    assert new_empty_shard_summary(1) == EMPTY_SUMMARY, "before the first change nobody can have written"
+    assert unpack_summary(list(new_empty_shard_summary(MAX_CONFIG_NUM))).tick == MAX_CONFIG_NUM << 40
 
 
 def test_wrong_group_is_never_remembered_by_a_session() -> None:
@@ -381,7 +381,7 @@ def test_a_summary_says_rows_and_last_position_with_and_without_sessions() -> No
     a.do(Put(HERE[0], b"value"))
     found = unpack_summary(a.do(Freeze(SHARD, 2, 7, ()))[1])
     hashed = versioned.row_hash(HERE[0], versioned.encode_row(1, b"value")).to_bytes(16, "big")
-    assert found == Summary(1, len(HERE[0]) + 5, hashed, 0, bytes(16), 0, 0, 1, 0, 0, b"\0" + HERE[0])
+    assert found == ShardSummary(1, len(HERE[0]) + 5, hashed, 0, bytes(16), 0, 0, 1, 0, 0, b"\0" + HERE[0])
     b = group()
     send(b, 9, 1, Put(HERE[0], b"value"))
     found = unpack_summary(b.do(Freeze(SHARD, 2, 7, ()))[1])

@@ -27,7 +27,7 @@ from shardkv.wire.protocol import (
     Put,
     encode_command,
 )
-from shardkv.wire.shard_copy import EMPTY_SUMMARY, Summary, unpack_summary
+from shardkv.wire.shard_copy import EMPTY_SUMMARY, ShardSummary, unpack_summary
 from tests.shardkv.boxes import Box
 from tests.shardkv.model import Model
 
@@ -64,7 +64,7 @@ class Move:
     num: int
     source: int
     step: int = 0
-    summary: Summary | None = None
+    summary: ShardSummary | None = None
     after: bytes = b""
 
 

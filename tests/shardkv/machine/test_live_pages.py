@@ -12,7 +12,7 @@ from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.machine import Operation, plain
 from shardkv.store.records import prefix_stop
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import COMMAND_BYTES_MAX, MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.limits import MAX_ENCODED_COMMAND_BYTES, MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_VALUE_BYTES
 from shardkv.wire.protocol import (
     Delete,
     DeleteShard,
@@ -192,7 +192,7 @@ def test_the_largest_rows_and_patches_take_turns_and_fit_into_a_command():
         chunk = copy.page(rows_first=rows_first)
         assert (bool(chunk.entries), bool(chunk.patches)) == (rows_first, not rows_first)
     longest = chunk._replace(entries=bytes(MAX_VALUE_BYTES + 2048))
-    assert len(wrap_with_epoch(1, wrap_with_identity(1, encode_command(longest)))) <= COMMAND_BYTES_MAX
+    assert len(wrap_with_epoch(1, wrap_with_identity(1, encode_command(longest)))) <= MAX_ENCODED_COMMAND_BYTES
     copy.finish()
 
 

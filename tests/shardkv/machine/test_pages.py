@@ -9,7 +9,7 @@ from shardkv.machine.pages import (
     ROW_POSITION_PREFIX,
     SESSION_POSITION_PREFIX,
     Page,
-    Rows,
+    RowColumns,
     checked_page,
     fill_page,
     store_rows,
@@ -25,7 +25,7 @@ from shardkv.machine.versioned import (
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_VALUE_BYTES
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_SHARD_PAGE_ROWS, MAX_VALUE_BYTES
 from shardkv.wire.shard_copy import decode_entries, encode_entries
 
 KEYS = st.lists(st.sampled_from([b"{", b"}", b"a", b"b", b"\0", b"\xff"]), max_size=5).map(b"".join)
@@ -68,7 +68,7 @@ def test_the_limits_of_keys_and_values_are_exact(expires_ms: int) -> None:
 @pytest.mark.slow
 @given(st.dictionaries(KEYS, VALID))
 def test_a_page_is_stored_and_counted_like_its_rows(found: dict[bytes, bytes]) -> None:
-    rows = Rows(sorted(found), [found[key] for key in sorted(found)])
+    rows = RowColumns(sorted(found), [found[key] for key in sorted(found)])
     contents = PendingShardCounts(0, ABSENT_SHARD_RECORD)
     first, second = (MemoryEngine(MemoryDisk((ROWS_TABLE, EXPIRY_TABLE))) for _ in range(2))
     with first.write() as one, second.write() as other:
@@ -92,6 +92,6 @@ def test_a_page_ends_at_its_limits_and_skips_nothing() -> None:
     for max_bytes, count in ((0, 1), (145, 1), (146, 2), (163, 2), (164, 3)):
         assert fill_page(rows, max_bytes, 2, session) == (encode_entries(entries[:count]), entries[count - 1][0])
     assert fill_page([], 100) == Page(b"", b"")
-    many = [(b"%05d" % n, b"") for n in range(MAX_COPY_ROWS + 1)]
+    many = [(b"%05d" % n, b"") for n in range(MAX_SHARD_PAGE_ROWS + 1)]
     page = fill_page(many, 1 << 30, then=session)
-    assert (len(decode_entries(page.entries)), page.last) == (MAX_COPY_ROWS, ROW_POSITION_PREFIX + many[-2][0])
+    assert (len(decode_entries(page.entries)), page.last) == (MAX_SHARD_PAGE_ROWS, ROW_POSITION_PREFIX + many[-2][0])

@@ -186,7 +186,7 @@ def test_a_live_page_has_only_so_many_patches_and_the_last_one_of_a_frozen_shard
     position = box.read(Method.READ_LIVE, 0, 2, b"", 999, False)[3]
     do(box, *(SetStep(key, b"new") for key in keys))
     box.do(Freeze(0, 2, 2, ("b",)))
-    monkeypatch.setattr(live_pages, "MAX_COPY_ROWS", 2)
+    monkeypatch.setattr(live_pages, "MAX_SHARD_PAGE_ROWS", 2)
     pages = []
     for _ in range(2):
         _, patches, _, position, more = box.read(Method.READ_LIVE, 0, 2, position, 999, False)

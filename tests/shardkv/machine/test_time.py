@@ -24,7 +24,7 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.cluster.procedures.folder_source import open_source
+from shardkv.tools.cluster.procedures.folder_source import open_embedded_key_source
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -373,7 +373,7 @@ def test_a_correction_is_no_downtime_of_a_folder(
         expires_ms = time.time_ns() // 1_000_000 + 1000 * HOUR_S
         machine.set_by_s = step_s
     machine.suspended_s = HOUR_S / 2
-    with open_source(tmp_path, 1) as source:
+    with open_embedded_key_source(tmp_path, 1) as source:
         assert (expires_ms - source.summary(0).time_ms) / 1000 == pytest.approx(HOUR_S / 2, abs=60)
     with shardkv.open_sync(tmp_path) as kv:
         assert kv.ttl("k") == pytest.approx(HOUR_S / 2, abs=60)

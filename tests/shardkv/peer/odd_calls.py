@@ -15,7 +15,7 @@ import trio
 
 from shardkv.ctrler.methods import ControllerMethod
 from shardkv.ctrler.process import create_controller_directory, run_controller
-from shardkv.peer.host import host, run_peer
+from shardkv.peer.host import host_replica, run_peer
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.codec import dumps
@@ -220,7 +220,7 @@ class Peer:
 
 
 async def run_machine(settings: PeerSettings, *, on_event: Any, stop: trio.Event) -> None:
-    await host(RaftReplica(settings, UserMachineAdapter(Echo()), on_event), stop)
+    await host_replica(RaftReplica(settings, UserMachineAdapter(Echo()), on_event), stop)
 
 
 KINDS: dict[str, tuple[dict[str, Any], Callable[[PeerSettings], None], Callable[..., Awaitable[None]]]] = {

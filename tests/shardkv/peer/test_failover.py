@@ -7,7 +7,7 @@ from pathlib import Path
 import trio
 
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.host import host
+from shardkv.peer.host import host_replica
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
@@ -37,7 +37,7 @@ def test_the_followers_of_a_leader_whose_port_is_closed_elect_another_one(tmp_pa
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for replica in replicas:
-                    nursery.start_soon(host, replica, trio.Event())
+                    nursery.start_soon(host_replica, replica, trio.Event())
                 await eventually(
                     lambda: all(s.loss.without_lease and s.applied == states[0].log.last.index for s in states[1:])
                 )

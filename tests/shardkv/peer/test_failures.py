@@ -15,7 +15,7 @@ import trio
 import shardkv
 from shardkv.client.api import find_token
 from shardkv.ctrler.methods import ControllerMethod
-from shardkv.failures import REQUEST_FAILED_PREFIX
+from shardkv.failures import REQUEST_BUG_LOG_PREFIX
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.metrics import MetricsServer
@@ -75,7 +75,7 @@ async def test_a_bug_fails_only_its_request_and_is_logged_once(
                 assert await peer.call(method, args) == [code, "the server has a bug (IndexError); its log says where"]
         assert "has a bug" not in repr(await peer.call(method, args))
     assert len(failed) == 2 and f"(method {int(method)}): IndexError at {__name__}:" in failed[0]
-    assert [event["text"] for event in peer.events if REQUEST_FAILED_PREFIX in str(event)] == failed[:1]
+    assert [event["text"] for event in peer.events if REQUEST_BUG_LOG_PREFIX in str(event)] == failed[:1]
     assert "a secret" not in repr(peer.events)
     (tmp_path / "logs").mkdir()
     (log := tmp_path / "logs" / "server-1-0.jsonl").write_text("\n".join(json.dumps(event) for event in peer.events))
@@ -175,7 +175,7 @@ async def test_in_a_folder_a_bug_fails_only_its_call(tmp_path: Path, caplog: pyt
             with pytest.raises(shardkv.Maybe):
                 await kv.put("k", b"v")
         assert (await kv.get("k")).value == b"v"
-    assert len(failed) == 1 and REQUEST_FAILED_PREFIX in caplog.text
+    assert len(failed) == 1 and REQUEST_BUG_LOG_PREFIX in caplog.text
 
 
 async def test_a_bug_in_decoding_a_frame_closes_only_its_connection(tmp_path: Path) -> None:

@@ -14,13 +14,13 @@ import trio
 from shardkv.ctrler.methods import METHODS as CONTROLLER_METHODS
 from shardkv.ctrler.methods import ControllerMethod
 from shardkv.embedded.connection import Connection
-from shardkv.failures import REQUEST_FAILED_PREFIX
+from shardkv.failures import REQUEST_BUG_LOG_PREFIX
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
 from shardkv.wire.codes import Code
 from shardkv.wire.methods import METHODS, Dispatch
-from shardkv.wire.protocol import STEPS, Method, Tag
+from shardkv.wire.protocol import STEP_SPECS, Method, Tag
 from tests.failed_requests import failed_requests
 from tests.shardkv.peer.odd_calls import (
     COMMANDS,
@@ -94,7 +94,7 @@ def test_each_method_has_a_row_and_each_of_them_and_each_command_an_example() ->
     assert set(CONTROLLER_METHODS) == {*Method, *ControllerMethod} == set(examples(""))
     assert set(COMMANDS) == set(Tag)
     _, steps, otherwise = COMMANDS[Tag.TRANSACT]
-    assert {step[0] for step in (*steps, *otherwise)} == {kind.code for kind in STEPS.values()}
+    assert {step[0] for step in (*steps, *otherwise)} == {kind.code for kind in STEP_SPECS.values()}
     for method, right in examples("").items():
         for args in right:
             CONTROLLER_METHODS[method].arguments(args)
@@ -169,5 +169,5 @@ async def test_a_watch_whose_last_argument_is_used_unchecked_is_found(
     async with running("group", tmp_path) as peer:
         with pytest.raises(AssertionError, match=r"method 9 with \[0, b'', False\] as READ"):
             await send_methods(peer, peer, [Method.WATCH], Random(1))
-        assert REQUEST_FAILED_PREFIX in repr(peer.events)
+        assert REQUEST_BUG_LOG_PREFIX in repr(peer.events)
         assert reply_code(await peer.call(Method.GET, [b"k"])) == Code.NO_KEY

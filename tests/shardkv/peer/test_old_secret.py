@@ -10,7 +10,7 @@ from shardkv.ctrler.process import create_controller_directory, run_controller
 from shardkv.peer.host import run_peer
 from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 from tests.support.waiting import LIMIT_S, eventually
 
 
@@ -25,7 +25,7 @@ async def test_a_peer_names_its_secret_if_only_its_group_has_dropped_that(tmp_pa
     create_peer_directory(rotated)
     create_peer_directory(late)
     stop, events = trio.Event(), []
-    async with trio.open_nursery() as peers, network(manifest.cluster, manifest.token) as rpc:
+    async with trio.open_nursery() as peers, open_rpc_client(manifest.cluster, manifest.token) as rpc:
         peers.start_soon(partial(run_controller, controller, on_event=lambda event: None, stop=stop))
         peers.start_soon(partial(run_peer, rotated, on_event=lambda event: None, stop=stop))
         peers.start_soon(partial(run_peer, late, on_event=events.append, stop=stop))

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from shardkv.peer import rescue_marker
-from shardkv.peer.leftovers import list_leftovers
+from shardkv.peer.leftovers import leftover_bytes_by_name
 from shardkv.peer.put_back import find_disk, put_back_rescued_copy
 from shardkv.peer.rescue_marker import consume_marker, write_marker
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.storage import LOG_TABLES, write_hard
+from shardkv.raftlog.storage import LOG_TABLES, write_hard_state
 from shardkv.raftlog.types import HardState, LogId
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CannotOpen
@@ -38,7 +38,7 @@ def make_disk(folder: Path, label: bytes, *, boot=3, incarnation=1, kinds=KINDS,
     def fill(txn):
         txn.put("meta", b"label", label)
         txn.put("meta", b"boot", dumps(boot))
-        write_hard(txn, replace(SAVED, **hard))
+        write_hard_state(txn, replace(SAVED, **hard))
 
     for kind in kinds:
         LmdbEngine.create(folder / kind, LOG_TABLES, Stamp(kind, b"c" * 16, 1, 0, incarnation), fill)
@@ -198,7 +198,7 @@ def rescue_intact_disk(peer: Path, harm_copy=lambda copy: None) -> None:
         (peer / COPY / kind).mkdir(parents=True)
         shutil.copy(peer / kind / "data.mdb", peer / COPY / kind)
     harm_copy(peer / COPY)
-    write_marker(peer / COPY, {kind: rescue_marker._fingerprint(peer / kind / "data.mdb") for kind in KINDS})
+    write_marker(peer / COPY, {kind: rescue_marker._fingerprint_if_exists(peer / kind / "data.mdb") for kind in KINDS})
 
 
 def leftovers(peer: Path) -> list[str]:
@@ -209,7 +209,7 @@ def test_of_the_source_of_a_copy_only_the_data_file_and_the_lock_files_are_delet
     rescue_intact_disk(tmp_path)
     (tmp_path / "state/notes.txt").write_text("mine")
     assert put_back_rescued_copy(tmp_path).endswith("kept as state.leftover-1, which you can delete")
-    assert leftovers(tmp_path) == ["state.leftover-1/notes.txt"] and list(list_leftovers(tmp_path)) == [
+    assert leftovers(tmp_path) == ["state.leftover-1/notes.txt"] and list(leftover_bytes_by_name(tmp_path)) == [
         "state.leftover-1"
     ]
     assert labels(tmp_path / kind for kind in KINDS) == [b"saved"] * 2
@@ -253,12 +253,12 @@ def test_the_sources_of_a_damaged_copy_are_kept(tmp_path, harm):
 
 def test_a_start_that_was_killed_while_it_checked_the_copy_does_not_check_it_again(tmp_path, monkeypatch):
     rescue_intact_disk(tmp_path)
-    monkeypatch.setattr("shardkv.peer.leftovers._is_sound", sys.exit)
+    monkeypatch.setattr("shardkv.peer.leftovers._has_intact_records", sys.exit)
     with pytest.raises(SystemExit):
         put_back_rescued_copy(tmp_path)
     (tmp_path / "leftovers-aB3x").mkdir()
     assert put_back_rescued_copy(tmp_path) == ""
-    assert list(list_leftovers(tmp_path)) == ["leftovers-aB3x", "log.leftover-1", "state.leftover-1"]
+    assert list(leftover_bytes_by_name(tmp_path)) == ["leftovers-aB3x", "log.leftover-1", "state.leftover-1"]
 
 
 # --- power cuts ------------------------------------------------------------------------------------------------------
@@ -273,7 +273,7 @@ def fingerprints_by_content(monkeypatch):
             return " ".join(sorted(one.name for one in path.iterdir()))
         return sha256(path.read_bytes()).hexdigest() if path.exists() else None
 
-    monkeypatch.setattr(rescue_marker, "_fingerprint", fingerprint)
+    monkeypatch.setattr(rescue_marker, "_fingerprint_if_exists", fingerprint)
 
 
 @pytest.mark.slow
@@ -284,7 +284,7 @@ def test_a_crash_or_a_full_disk_at_any_step_of_putting_back_is_harmless(tmp_path
     def setup():
         make_disk(tmp_path, b"old", boot=1)
         make_disk(tmp_path / COPY, b"saved")
-        write_marker(tmp_path / COPY, {"state": rescue_marker._fingerprint(tmp_path / "state/data.mdb")})
+        write_marker(tmp_path / COPY, {"state": rescue_marker._fingerprint_if_exists(tmp_path / "state/data.mdb")})
 
     def start():
         put_back_rescued_copy(tmp_path)

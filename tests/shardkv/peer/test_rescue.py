@@ -41,8 +41,8 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError, child_environment, is_locked
 from shardkv.tools.cluster.remote import peer_calls
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
-from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation, pending_operator_steps
 from shardkv.wire.protocol import Method
 from tests.shardkv.peer.lone_peer import running
 from tests.support import clusters
@@ -177,7 +177,7 @@ async def test_a_copy_in_another_directory_than_the_peer_had_is_left_to_the_oper
 
 def test_nobody_is_told_to_start_a_rescued_peer_whose_group_was_recovered(tmp_path):
     copies = {name: tmp_path / name / "rescued-1" for name in ("server-1-0", "server-2-0")}
-    (step,) = pending_operator_steps(Situation(rescued=copies, retired=frozenset({2})))
+    (step,) = pending_operator_steps(ClusterSituation(rescued=copies, retired=frozenset({2})))
     assert "server-1-0" in step.text
 
 
@@ -232,14 +232,14 @@ async def test_a_failed_marker_causes_no_second_copy(tmp_path):
 async def test_a_rescue_leaves_no_intact_database_behind_and_status_names_the_other_leftovers(tmp_path):
     async with running(tmp_path) as peer:
         put_a_copy_in_place(peer.directory / "log/data.mdb")
-    async with peer.running(), network(peer.manifest.cluster, peer.manifest.token) as rpc:
+    async with peer.running(), open_rpc_client(peer.manifest.cluster, peer.manifest.token) as rpc:
         status = await peer_calls.peer_status(rpc, peer.address, LIMIT_S)
         peer.stop.set()
     (leftover,) = peer.directory.glob("*leftover*")
     ((name, size_bytes),) = status["leftovers"]
     assert name == leftover.name == "log.leftover-1" and peer.has_said("kept as log.leftover-1, which")
     assert size_bytes > (leftover / "data.mdb").stat().st_blocks * 512 > 0
-    (warning,) = status_command._warnings({**status, "denied": None})
+    (warning,) = status_command._peer_warnings({**status, "denied": None})
     assert f"log.leftover-1 ({size_bytes / 2**20:.1f} MiB)" in warning
 
 
@@ -262,7 +262,7 @@ async def test_a_peer_ends_without_a_copy_if_its_whole_directory_goes_too(tmp_pa
 
 
 async def test_a_peer_that_cannot_copy_stays_alive_and_says_why(tmp_path):
-    async with running(tmp_path) as peer, network(peer.manifest.cluster, peer.manifest.token) as rpc:
+    async with running(tmp_path) as peer, open_rpc_client(peer.manifest.cluster, peer.manifest.token) as rpc:
         SIMULATED_DISK_FULL_CHECKS.append(lambda: True)
         try:
             shutil.rmtree(peer.directory / "log")
@@ -284,7 +284,7 @@ def test_an_interrupted_copy_never_looks_complete(tmp_path, monkeypatch):
     paths, seen = [tmp_path / kind for kind in ("log", "state")], []
     for path in paths:
         LmdbEngine.create(path, ["meta"], Stamp(path.name, b"c" * 16, 1, 0, 1), lambda txn: None)
-    copy_one = copying._copy
+    copy_one = copying._copy_database
 
     def copy_and_look(engine, folder):
         status = copy_one(engine, folder)
@@ -293,7 +293,7 @@ def test_an_interrupted_copy_never_looks_complete(tmp_path, monkeypatch):
             raise OSError("the disk fails")
         return status
 
-    monkeypatch.setattr(copying, "_copy", copy_and_look)
+    monkeypatch.setattr(copying, "_copy_database", copy_and_look)
     with (
         closing(LmdbEngine.open(paths[0], ["meta"], None)) as log,
         closing(LmdbEngine.open(paths[1], ["meta"], None)) as state,

@@ -21,7 +21,7 @@ from shardkv.places import newest_rescued_copy
 from shardkv.raftlog.net.access import Role
 from shardkv.store import lmdb_engine
 from shardkv.tools.cluster.files.settings import new_token
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client
 from tests.shardkv.peer.lone_peer import Peer
 from tests.support.waiting import LIMIT_S, eventually
 
@@ -172,7 +172,7 @@ async def test_no_acknowledged_write_is_lost(tmp_path, monkeypatch, phase, accid
     monkeypatch.setattr(rescue, "DELAY_BEFORE_COPY_S", 0)
     monkeypatch.setattr(rescue, "COPY_RETRY_PAUSE_S", 0.02)
     peer = Peer(tmp_path / "cluster", "kvraft")
-    async with network(peer.manifest.cluster, peer.manifest.token) as rpc:
+    async with open_rpc_client(peer.manifest.cluster, peer.manifest.token) as rpc:
         for name in ("archive", "disk"):
             async with peer.running():
                 await Round(peer, rpc).write(name)

@@ -12,7 +12,7 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.disk import DAMAGED_STATE_DIR_NAME
-from shardkv.peer.host import host
+from shardkv.peer.host import host_replica
 from shardkv.peer.raft_replica import MAX_STATE_REBUILDS, RaftReplica, create_peer_directory, run_replica_with_restarts
 from shardkv.peer.status import WRITES_LOST_HEALTH_PREFIX
 from shardkv.raftlog import rollback
@@ -117,7 +117,7 @@ async def starts_of(folder: Path, happens: Callable[[RaftReplica], Any]) -> int:
                 happens(self.replica)
             stop.set()
 
-    await run_replica_with_restarts(make, lambda replica: host(replica, stop, Meanwhile))
+    await run_replica_with_restarts(make, lambda replica: host_replica(replica, stop, Meanwhile))
     return len(replicas)
 
 
@@ -165,7 +165,7 @@ async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path
 
     spec, stop = single_peer_settings(tmp_path), trio.Event()
     create_peer_directory(spec, KvMachine())
-    await host(RaftReplica(spec, KvMachine(), lambda event: None), stop, Meanwhile)
+    await host_replica(RaftReplica(spec, KvMachine(), lambda event: None), stop, Meanwhile)
     for _ in range(2):
         said = health_after_a_start()
         assert said.startswith(WRITES_LOST_HEALTH_PREFIX) and "without the committed entry 1:7" in said

@@ -6,7 +6,7 @@ import trio
 from shardkv.ctrler.process import create_controller_directory, run_controller
 from shardkv.peer.status import LEVELS_OF_OLD_PEERS, HostStatus, PeerStatus, PortStatus, decode_status
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.cluster.remote.peer_calls import network, request_peer_shutdown
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, request_peer_shutdown
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
@@ -23,7 +23,7 @@ async def test_a_peer_tells_the_keys_of_the_type_and_ends_when_asked(tmp_path, s
         if event["event"] == "listening":
             listening.set()
 
-    async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
+    async with open_rpc_client(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
         nursery.start_soon(lambda: run_controller(settings, on_event=on_event, stop=trio.Event()))
         await listening.wait()
         code, status = await rpc.call(manifest.controllers[0], Method.PEER_STATUS, [], timeout_s=30)

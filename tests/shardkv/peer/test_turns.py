@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.host import host
+from shardkv.peer.host import host_replica
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.raftlog.backlog import LONG_APPLY_BACKLOG_AGE_S
 from shardkv.raftlog.machine import Operation
@@ -75,7 +75,7 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
     replica = RaftReplica(spec, KvMachine(), lambda event: None)
     with pytest.RaisesGroup(Died, flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(host, replica, trio.Event())
+            nursery.start_soon(host_replica, replica, trio.Event())
             await wait_until_leader(replica)
             monkeypatch.setattr(Sessions, "apply", dies)
             node = replica.node
@@ -100,7 +100,7 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
     again = RaftReplica(spec, KvMachine(), lambda event: None)
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(host, again, stop)
+        nursery.start_soon(host_replica, again, stop)
         await wait_until_leader(again)
         for key in (b"first", b"second"):
             with trio.fail_after(

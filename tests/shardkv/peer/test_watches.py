@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import trio
 
 from shardkv.errors import Unavailable
-from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerWatch
+from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerLagMonitor
 from shardkv.peer.status import CONTROLLERS_SILENT_LIMIT_S, PROBLEM_GRACE_PERIOD_S
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenListRefresher
 from shardkv.raftlog.net.access import AcceptedTokens
@@ -40,7 +40,7 @@ async def test_a_leader_tells_a_lag_from_being_behind(autojump_clock, nursery):
     new.counts = False
     state = SimpleNamespace(commit=0, role=Leader(1, 0.0, dict(enumerate((busy, stuck, silent, new, other))), 0.0))
     comparison = SimpleNamespace(diverged={4: (1, 1)})
-    watch = FollowerWatch(
+    watch = FollowerLagMonitor(
         SimpleNamespace(core=SimpleNamespace(state=state), clock=trio.current_time, comparison=comparison)
     )
     nursery.start_soon(watch.run)
@@ -59,7 +59,7 @@ async def test_a_follower_on_a_slow_link_is_behind_while_bytes_move_and_cut_off_
     slow = Progress(1, heard=0.0)
     state = SimpleNamespace(commit=5, role=Leader(1, 0.0, {1: slow}, 0.0))
     comparison = SimpleNamespace(diverged={})
-    watch = FollowerWatch(
+    watch = FollowerLagMonitor(
         SimpleNamespace(core=SimpleNamespace(state=state), clock=trio.current_time, comparison=comparison)
     )
     nursery.start_soon(watch.run)

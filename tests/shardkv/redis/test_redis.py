@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from shardkv.client.api import find_token
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.errors import Unavailable
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.net.server_limits import ServerLimits
@@ -29,8 +29,8 @@ from shardkv.redis import connection as redis_connection
 from shardkv.redis import jobs, multi
 from shardkv.redis.actions import RedisError
 from shardkv.redis.calls import MultiCallCommandHandlers
-from shardkv.redis.commands import key_commands
-from shardkv.redis.connection import MAX_COMMANDS_BEFORE_AUTH, BufferLimit, Connection
+from shardkv.redis.commands import build_key_command_table
+from shardkv.redis.connection import MAX_COMMANDS_BEFORE_AUTH, Connection, TotalBufferLimit
 from shardkv.redis.connection_commands import MAX_CLIENT_NAME_BYTES
 from shardkv.redis.jobs import KEYS_PER_READ_BATCH, MAX_STEPS_PER_TRANSACTION, ActionBatch
 from shardkv.redis.patterns import MAX_PATTERN_BYTES, compile_glob
@@ -219,9 +219,9 @@ def test_many_keys_are_read_some_at_a_time(shared: Cluster, monkeypatch: pytest.
 
     async def counted(keys: Any, call: Any) -> Any:
         sizes.append(len(keys))
-        return await call_each(keys, call)
+        return await call_each_concurrently(keys, call)
 
-    monkeypatch.setattr(jobs, "call_each", counted)
+    monkeypatch.setattr(jobs, "call_each_concurrently", counted)
     with redis_client(shared) as client:
         client.set("a", 1)
         assert client.exists(*["a"] * 300) == 300
@@ -256,7 +256,7 @@ class OneShard:
 
 def test_a_transaction_ends_between_two_commands() -> None:
     client: Any = OneShard()
-    table = key_commands(int)
+    table = build_key_command_table(int)
     actions = [table[b"GETDEL"].do(b"%d" % number) for number in range(62)]
     actions += [table[b"DEL"].do(b"a", b"b", b"c"), table[b"GETDEL"].do(b"job")]
     assert trio.run(ActionBatch(client, actions).replies) == [None] * 62 + [3, None]
@@ -265,7 +265,9 @@ def test_a_transaction_ends_between_two_commands() -> None:
 
 def test_a_delete_that_is_partly_done_does_not_say_that_nothing_was() -> None:
     client: Any = OneShard(lasts=1)
-    action = key_commands(int)[b"DEL"].do(*(b"%d" % number for number in range(MAX_STEPS_PER_TRANSACTION + 1)))
+    action = build_key_command_table(int)[b"DEL"].do(
+        *(b"%d" % number for number in range(MAX_STEPS_PER_TRANSACTION + 1))
+    )
     [reply] = trio.run(ActionBatch(client, [action]).replies)
     assert str(reply).startswith("MAYBE ")
 
@@ -436,7 +438,7 @@ WORDS = st.sampled_from(
     ["a", "b", "", "0", "1", "-1", "5", "*", "x{a}", "NX", "GET", "EX", "PX", "KEEPTTL", "IFEQ", "MATCH", "COUNT"]
 )
 NAMES = [
-    *key_commands(int),
+    *build_key_command_table(int),
     *MultiCallCommandHandlers().table,
     b"HELLO",
     b"CLIENT",
@@ -645,7 +647,7 @@ def test_a_client_that_keeps_too_many_bytes_is_disconnected(monkeypatch: pytest.
 
 
 def test_who_has_kept_bytes_for_longest_is_disconnected_first() -> None:
-    kept, clients = BufferLimit(1_000_000), [Mock(token=b"a") for _ in range(3)]
+    kept, clients = TotalBufferLimit(1_000_000), [Mock(token=b"a") for _ in range(3)]
     for client, size in zip((*clients, clients[0]), (300_000, 300_000, 300_000, 500_000), strict=True):
         kept.record_size(client, size)
     assert [client.close.called for client in clients] == [True, False, False]

@@ -26,7 +26,7 @@ from shardkv.redis import connection as redis_connection
 from shardkv.redis import server as redis_server
 from shardkv.redis.actions import RedisError
 from shardkv.redis.calls import MultiCallCommandHandlers
-from shardkv.redis.connection import READABLE, BufferLimit, Connection, UnreadReplyLimit
+from shardkv.redis.connection import READABLE, Connection, TotalBufferLimit, UnreadReplyLimit
 from shardkv.redis.protocol import (
     MAX_REDIS_COMMAND_BYTES,
     MAX_WORDS_BEFORE_AUTH,
@@ -293,7 +293,7 @@ async def test_a_closed_connection_does_not_wait_for_a_place(cluster: Cluster) -
             connection.close()
 
 
-def keeping(cluster: Cluster, kept: BufferLimit, *tokens: bytes) -> list[Connection]:
+def keeping(cluster: Cluster, kept: TotalBufferLimit, *tokens: bytes) -> list[Connection]:
     """Connections that keep 100 KB each."""
     connections = [Connection(cluster.redis_servers[LEADER], -1, 0) for _ in tokens]
     for connection, token in zip(connections, tokens, strict=True):
@@ -303,7 +303,7 @@ def keeping(cluster: Cluster, kept: BufferLimit, *tokens: bytes) -> list[Connect
 
 
 async def test_the_token_that_keeps_most_loses_a_connection(cluster: Cluster) -> None:
-    connections = keeping(cluster, BufferLimit(250_000), b"a", b"b", b"b")
+    connections = keeping(cluster, TotalBufferLimit(250_000), b"a", b"b", b"b")
     assert [connection.closed.is_set() for connection in connections] == [False, True, False]
 
 

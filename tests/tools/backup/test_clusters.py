@@ -35,7 +35,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import ImportedExportsSource, in_process_controller
 from shardkv.tools.cluster.procedures.backups import BackupKeySource
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client
 from shardkv.tools.inspect.copies.export import export_peer, restore_peer
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
@@ -268,7 +268,7 @@ async def test_each_put_of_a_restore_waits_for_the_controllers_disk_space(
                 with pytest.raises(ClusterError, match="the controllers have not taken note of the restore in 1 s"):
                     await new.up(layout)
                 # Other commands have no deadline for such a put, so they must not wait.
-                async with network(new.manifest.cluster, new.manifest.secret) as rpc:
+                async with open_rpc_client(new.manifest.cluster, new.manifest.secret) as rpc:
                     with trio.fail_after(60), pytest.raises(Unavailable):
                         await in_process_controller(rpc, new.manifest).records.store.put("key", b"", 0)
     assert "the controllers are short of disk space" in capsys.readouterr().err
@@ -284,7 +284,9 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
             stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
         await do("restore", file, "--dir", folder, "--shards", 5, code=2)
         manifest, floor = read_manifest(folder), version_floor_for_restore(0, 0, wall_ms())
-        async with network(manifest.cluster, manifest.secret) as rpc:  # one was begun from another copy of the files
+        async with open_rpc_client(
+            manifest.cluster, manifest.secret
+        ) as rpc:  # one was begun from another copy of the files
             with open_backup(file) as backup:
                 name = f"restore:{backup.verify().digest.hex()}:{floor}"
             await announce_restore(in_process_controller(rpc, manifest), name, {1: at[1:2], 2: at[2:]})

@@ -25,7 +25,7 @@ from shardkv.tools.backup.floor import (
 )
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation, pending_operator_steps
 from shardkv.wire.shard_copy import counter_base_of_config
 from tests.store.other_process import READER, other_process
 from tests.support.cli import INIT, call, file_names
@@ -88,7 +88,7 @@ def test_up_from_a_backup_points_to_restore(file, tmp_path):
 
 def test_the_advice_for_a_lost_group_is_in_the_order_of_doing():
     lost = frozenset({1})
-    (step,) = pending_operator_steps(Situation(num=1, members=lost, groups=lost, down=lost))
+    (step,) = pending_operator_steps(ClusterSituation(num=1, members=lost, groups=lost, down=lost))
     assert "recover the shards. Between `group add` and `recover`, start the peers of group 2" in step.text
     assert [command.split()[1] for command in step.commands] == ["group", "recover"]
 

@@ -17,7 +17,7 @@ from shardkv.tools.backup.file import MAGIC, AtomicBackupFile, BackupWriter, Che
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.common.failure import Failure
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_SHARD_PAGE_ROWS, MAX_TTL_MS, MAX_VALUE_BYTES
 from shardkv.wire.shard_copy import encode_entries
 from tests.support.backups import ROWS, WALL_MS, backup_bytes, reader, rows_in_shard, rows_of, write_shard
 
@@ -130,14 +130,14 @@ def test_a_backup_has_no_sessions():
 def test_the_largest_header_and_pages_that_can_be_written_are_read():
     tokens = (Grant("\U0001f511" * MAX_TOKEN_NAME_CHARS, bytes(32), Role.ADMIN, 1 << 62),) * TOKENS_MAX
     header, stream = Header(bytes(16), 1, MAX_CONFIG_NUM, WALL_MS, (9, 9, 9), tokens), io.BytesIO()
-    rows = [(b"%04d" % n, encode_row(1, bytes(600), WALL_MS + MAX_TTL_MS)) for n in range(MAX_COPY_ROWS)]
+    rows = [(b"%04d" % n, encode_row(1, bytes(600), WALL_MS + MAX_TTL_MS)) for n in range(MAX_SHARD_PAGE_ROWS)]
     largest = (b"z" * MAX_KEY_BYTES, encode_row(1, bytes(MAX_VALUE_BYTES), WALL_MS))
     writer = BackupWriter(stream, header)
     write_shard(writer, 0, [*rows, largest], sent=[])
     for page in (rows, [largest]):
         writer.page(encode_entries([(b"\0" + key, row) for key, row in page]))
     writer.end()
-    assert reader(stream.getvalue()).verify()[:2] == (header, MAX_COPY_ROWS + 1)
+    assert reader(stream.getvalue()).verify()[:2] == (header, MAX_SHARD_PAGE_ROWS + 1)
 
 
 @pytest.mark.parametrize("kind", [b"H", b"S", b"P", b"Z"])

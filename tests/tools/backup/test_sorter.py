@@ -10,15 +10,15 @@ from shardkv.config import shard_of
 from shardkv.machine.versioned import encode_row
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup import runs, sorter
-from shardkv.tools.backup.restore import Installer, first_config
+from shardkv.tools.backup.restore import ShardInstaller, first_config
 from shardkv.tools.backup.source import EmptyShards, FrozenGroupStandIn
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
+from shardkv.wire.limits import MAX_PAGE_BYTES, MAX_SHARD_PAGE_ROWS
 from shardkv.wire.shard_copy import decode_entries, encode_entries
 from tests.support.backups import WALL_MS, backup_bytes, reader, rows_in_shard, rows_of, write_shard
 
-SMALL = {b"k%d" % n: encode_row(n + 1, b"v" * (n % 50)) for n in range(MAX_COPY_ROWS + 500)}
+SMALL = {b"k%d" % n: encode_row(n + 1, b"v" * (n % 50)) for n in range(MAX_SHARD_PAGE_ROWS + 500)}
 LARGE = {b"k%d" % n: encode_row(1, bytes(MAX_PAGE_BYTES // (1 + n % 5))) for n in range(12)}
 
 
@@ -36,7 +36,7 @@ def spool_of(rows, old, new, per_page, only=None):
 def pages_of(spool, shard, max_bytes, after=b""):
     while (page := spool.page(shard, after, max_bytes)).entries:
         entries = decode_entries(page.entries)
-        assert page.last == entries[-1][0] and len(entries) <= MAX_COPY_ROWS
+        assert page.last == entries[-1][0] and len(entries) <= MAX_SHARD_PAGE_ROWS
         assert len(page.entries) <= max_bytes or len(entries) == 1
         yield [(position[1:], row) for position, row in entries]
         after = page.last
@@ -56,12 +56,12 @@ def test_a_move_can_go_on_after_any_key_with_pages_of_any_size(rows, old, new, p
 
 def test_small_pages_are_sent_together():
     with spool_of(SMALL, 1, 1, 10) as spool:
-        assert [len(page) for page in pages_of(spool, 0, MAX_PAGE_BYTES)] == [MAX_COPY_ROWS, 500]
+        assert [len(page) for page in pages_of(spool, 0, MAX_PAGE_BYTES)] == [MAX_SHARD_PAGE_ROWS, 500]
 
 
 def test_with_the_same_shards_a_page_is_not_decoded_again(monkeypatch):
     monkeypatch.delattr(sorter, "decode_positions_and_payloads")
-    with spool_of(SMALL, 1, 1, MAX_COPY_ROWS) as spool:
+    with spool_of(SMALL, 1, 1, MAX_SHARD_PAGE_ROWS) as spool:
         assert rows_of(spool, 0) == sorted(SMALL.items())
 
 
@@ -133,7 +133,7 @@ async def test_a_copy_that_waits_for_space_says_so_once(autojump_clock):
 
     told = []
     with trio.move_on_after(30):
-        await Installer(first_config(2, {1: ["here"]}, 1)).install_all(
+        await ShardInstaller(first_config(2, {1: ["here"]}, 1)).install_all(
             FrozenGroupStandIn(EmptyShards(), None), {1: Full()}, told.append
         )
     assert [line for line in told if "space" in line] == [

@@ -14,7 +14,7 @@ from shardkv.peer.shard_views import MAX_OPEN_VIEWS, VIEW_IDLE_TIMEOUT_S
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import BackupReader, CheckingWriter, Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.simulate.backups import BackupBroken, CompletedBackup, check_point_in_time
+from shardkv.tools.simulate.backups import BackupBroken, CompletedBackup, check_shards_are_snapshots
 from shardkv.tools.testkit.history.history import Op
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -163,7 +163,7 @@ def test_the_simulator_notices_a_shard_of_two_moments():
     ops = [Op("c", "put", key, b"", None, at, at + 1, "ok", 2) for key, at in ((b"a", 2), (b"b", 4))]
 
     def check(began, a, b):
-        check_point_in_time(
+        check_shards_are_snapshots(
             CompletedBackup(began, b"", {b"a": StoredRow(a, b"", 0), b"b": StoredRow(b, b"", 0)}), ops, 1
         )
 

@@ -19,8 +19,8 @@ from shardkv.tools.bench.etcd import (
     EtcdSystem,
     fsync_count_in_metrics,
     lua_script,
+    parse_generator_output,
     put_transaction_bodies,
-    read_output,
     workload_json_for_go_generator,
 )
 from shardkv.tools.bench.kv import _is_comparable, measurement_warnings
@@ -31,14 +31,14 @@ from shardkv.tools.bench.report import (
     median,
     parse_usage,
     quantile,
+    read_process_usage,
+    relative_range,
     round_for_json,
-    spread,
     summarize_rounds,
-    usage,
 )
 from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
 from shardkv.tools.bench.workload import (
-    Job,
+    LoadGeneratorJob,
     LoadPoint,
     Plan,
     Workload,
@@ -69,13 +69,15 @@ def test_histograms_of_parts_are_the_histogram_of_all() -> None:
 
 
 def test_without_values_there_is_no_quantile_median_or_spread() -> None:
-    assert all(math.isnan(found) for found in (quantile([], 0.5), median([]), spread([]), Histogram().quantile(0.5)))
+    assert all(
+        math.isnan(found) for found in (quantile([], 0.5), median([]), relative_range([]), Histogram().quantile(0.5))
+    )
 
 
 def test_median_and_spread() -> None:
     assert median([3.0, 1.0, 2.0]) == 2.0
     assert median([4.0, 1.0, 2.0, 3.0]) == 2.5
-    assert spread([90.0, 100.0, 120.0]) == pytest.approx(0.3)
+    assert relative_range([90.0, 100.0, 120.0]) == pytest.approx(0.3)
     assert quantile([1.0, 2.0, 3.0, 4.0], 0.5) == 2.0
 
 
@@ -147,8 +149,8 @@ def test_large_values_have_fewer_keys() -> None:
 
 
 def test_a_job_is_read_as_it_was_written() -> None:
-    job = Job(("127.0.0.1:1",), Workload("95/5", 8, 16, "zipf", "client", 0), 0.5, 2.0, 7, fill=(3, 9))
-    assert Job.read(json.loads(json.dumps(job.to_json()))) == job
+    job = LoadGeneratorJob(("127.0.0.1:1",), Workload("95/5", 8, 16, "zipf", "client", 0), 0.5, 2.0, 7, fill=(3, 9))
+    assert LoadGeneratorJob.read(json.loads(json.dumps(job.to_json()))) == job
 
 
 def test_the_default_varies_one_factor_at_a_time() -> None:
@@ -203,7 +205,7 @@ LINE = RESULT_LINE_PREFIX + '{"duration_us":2000000,"requests":3,"status":1,"soc
 
 
 def test_what_wrk_prints_is_read() -> None:
-    found = read_output(OUTPUT.format(line=LINE))
+    found = parse_generator_output(OUTPUT.format(line=LINE))
     assert (found.seconds, found.failed, found.broken, found.latencies.total) == (2.0, 1, 2, 3)
     assert found.latencies.quantile(0.5) == pytest.approx(0.001, rel=0.01)
     assert found.latencies.quantile(1.0) == pytest.approx(0.004, rel=0.01)
@@ -214,7 +216,7 @@ def test_what_wrk_prints_is_read() -> None:
 )
 def test_other_output_of_wrk_is_refused_by_name(line: str) -> None:
     with pytest.raises(BadOutput, match="the load generator printed"):
-        read_output(OUTPUT.format(line=line))
+        parse_generator_output(OUTPUT.format(line=line))
 
 
 def test_the_script_of_wrk_has_the_keys_the_value_and_the_mix() -> None:
@@ -271,14 +273,14 @@ def test_zipf_keys_are_compared_with_etcd_but_not_with_redis_whose_benchmark_can
 
 
 def test_what_redis_benchmark_prints_is_read() -> None:
-    latencies, seconds = redis.read_output(REDIS)
+    latencies, seconds = redis.parse_benchmark_output(REDIS)
     assert (latencies.total, seconds) == (4, 0.5)
     assert latencies.quantile(0.5) == pytest.approx(0.002, rel=0.1)
     with pytest.raises(BadOutput, match="no results"):
-        redis.read_output("Could not connect to Redis at 127.0.0.1:1")
+        redis.parse_benchmark_output("Could not connect to Redis at 127.0.0.1:1")
 
 
 @pytest.mark.linux("shardkv bench")
 def test_the_time_of_a_process_is_what_it_used() -> None:
-    used, found = sum(os.times()[:2]), usage(os.getpid())
+    used, found = sum(os.times()[:2]), read_process_usage(os.getpid())
     assert found is not None and abs(found.cpu_s - used) < 1.0

@@ -15,14 +15,14 @@ from click.testing import CliRunner
 
 from shardkv.tools.bench import redis
 from shardkv.tools.bench.etcd import DEBIAN_GO_PACKAGES, etcd_system, has_go_client
-from shardkv.tools.bench.kv import kv_charts, kv_grids, run_kv
+from shardkv.tools.bench.kv import kv_charts, kv_tables, run_kv_benchmark
 from shardkv.tools.bench.report import Report
 from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import LoadPoint, Plan, Workload
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import child_environment, is_locked
-from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client
 from shardkv.wire.protocol import Method
 
 
@@ -52,12 +52,12 @@ async def test_every_kind_of_client_is_measured(tmp_path: Path) -> None:
         LoadPoint(Workload("get", 4, 16), lease_reads=True),
     )
     lines: list[str] = []
-    report = await run_kv(tmp_path, tiny(*points), lines.append, generators=2)
+    report = await run_kv_benchmark(tmp_path, tiny(*points), lines.append, generators=2)
     check(report)
     assert [result["point"] for result in report.results] == [point.name() for point in points]
     assert {"server-1-0", "server-1-1", "server-1-2", "load"} <= set(report.results[0]["cpu_us"])
     assert any("round 1 of 1" in line for line in lines)
-    (grid,) = kv_grids(report)
+    (grid,) = kv_tables(report)
     assert len(grid.rows) == len(points)
     assert len(kv_charts(report)) == 2
 
@@ -72,7 +72,7 @@ async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
         LoadPoint(Workload("get", 8)),
         LoadPoint(Workload("get", 8), lease_reads=True),
     )
-    report = await run_kv(tmp_path, tiny(*points), lambda line: None, another=etcd_system)
+    report = await run_kv_benchmark(tmp_path, tiny(*points), lambda line: None, another=etcd_system)
     check(report)
     assert [(result["system"], "ratio" in result) for result in report.results] == [
         ("shardkv", True),
@@ -91,7 +91,7 @@ async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
 )
 async def test_redis_is_measured_beside_ours_where_it_can_do_the_same(tmp_path: Path) -> None:
     points = (LoadPoint(Workload("put", 8)), LoadPoint(Workload("get", 8)), LoadPoint(Workload("50/50", 8)))
-    report = await run_kv(tmp_path, tiny(*points), lambda line: None, another=redis.redis_system)
+    report = await run_kv_benchmark(tmp_path, tiny(*points), lambda line: None, another=redis.redis_system)
     assert [(result["system"], "ratio" in result) for result in report.results] == [
         ("shardkv", True),
         ("redis", False),
@@ -112,7 +112,7 @@ async def test_a_load_follows_a_leader_that_hands_over(tmp_path: Path) -> None:
         heir = next(peer for peer, name in enumerate(system.cluster.addresses(1)) if name != leader)
 
         async def hand_over() -> None:
-            async with network(system.cluster.manifest.cluster, system.cluster.manifest.token) as rpc:
+            async with open_rpc_client(system.cluster.manifest.cluster, system.cluster.manifest.token) as rpc:
                 reply = await rpc.call(system.cluster.address(leader), Method.PEER_TRANSFER, [heir], timeout_s=5.0)
                 assert reply == [0, True]
 

@@ -18,7 +18,7 @@ from shardkv.tools.bench.controllers import (
     downtime_s,
     filter_plan,
     latency_and_downtime_figures,
-    run_controllers,
+    run_controllers_benchmark,
 )
 from shardkv.tools.bench.controllers import Plan as ControllersPlan
 from shardkv.tools.bench.recovery import (
@@ -26,8 +26,8 @@ from shardkv.tools.bench.recovery import (
     PutLoop,
     measure_move_pauses,
     recovery_charts,
-    recovery_grids,
-    run_recovery,
+    recovery_tables,
+    run_recovery_benchmark,
 )
 from shardkv.tools.cli.main import cli
 
@@ -51,14 +51,14 @@ TINY = Plan(
 @pytest.mark.system
 @pytest.mark.long  # it writes more than a log holds
 async def test_every_part_of_recovery_is_measured(tmp_path: Path) -> None:
-    report = await run_recovery(tmp_path, TINY, lambda line: None)
+    report = await run_recovery_benchmark(tmp_path, TINY, lambda line: None)
     kinds = [result["kind"] for result in report.results]
     assert kinds == ["restart"] * 2 + ["catch-up"] * 3 + ["move"] * 3 + ["pause"] + ["fail-over"] * 2
     behind = {result["how"]: result["by"] for result in report.results if result["kind"] == "catch-up"}
     assert behind == {"it has nothing": "log", "it is far behind": "log", "it was away for a moment": "log"}
     for result in report.results:
         assert all(found["median"] is not None for found in result["figures"].values())
-    assert len(recovery_grids(report)) == 5 and len(recovery_charts(report)) == 2
+    assert len(recovery_tables(report)) == 5 and len(recovery_charts(report)) == 2
     json.dumps(report.as_json(), allow_nan=False)
 
 
@@ -66,7 +66,7 @@ async def test_every_part_of_recovery_is_measured(tmp_path: Path) -> None:
 @pytest.mark.system
 async def test_a_group_is_killed_and_its_first_get_timed(tmp_path: Path) -> None:
     plan = Plan(keys=(50,), replicas=(1,), rounds=1, trials=1, parts=("restart", "fail-over"))
-    report = await run_recovery(tmp_path, plan, lambda line: None)
+    report = await run_recovery_benchmark(tmp_path, plan, lambda line: None)
     restart, kill, stop = report.results
     assert restart["figures"]["listening_s"]["median"] > 0
     assert restart["figures"]["first_get_s"]["median"] > 0
@@ -85,7 +85,7 @@ async def test_the_pause_of_a_client_is_measured_for_each_size_of_a_moving_shard
 @pytest.mark.process
 async def test_controllers_are_compared_and_a_case_that_is_none_is_told(tmp_path: Path) -> None:
     some = (Case("kvsrv", 1, "follower", "reliable"), Case("kvraft", 3, "leader", "reliable"))
-    report = await run_controllers(tmp_path, ControllersPlan(some, rounds=1, watch_s=0.3), lambda line: None)
+    report = await run_controllers_benchmark(tmp_path, ControllersPlan(some, rounds=1, watch_s=0.3), lambda line: None)
     none, found = report.results
     assert (none["case"], none["figures"], found["error"]) == (False, {}, None)
     figures = {name: one["median"] for name, one in found["figures"].items()}
@@ -101,7 +101,7 @@ async def test_controllers_are_compared_and_a_case_that_is_none_is_told(tmp_path
 async def test_controllers_are_compared_on_the_unreliable_network(tmp_path: Path) -> None:
     some = (Case("kvraft", 1, "nobody", "unreliable"),)
     plan = ControllersPlan(some, unreliable_rounds=1, unreliable_watch_s=0.3)
-    (found,) = (await run_controllers(tmp_path, plan, lambda line: None)).results
+    (found,) = (await run_controllers_benchmark(tmp_path, plan, lambda line: None)).results
     assert found["error"] is None and found["figures"]["seconds"]["median"] > 0
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.tools.bench.scale import Plan, run_scale, scale_charts, scale_grids
+from shardkv.tools.bench.scale import Plan, run_scale, scale_charts, scale_tables
 from shardkv.tools.cli.main import cli
 
 TINY = Plan(
@@ -34,8 +34,8 @@ async def test_every_part_of_scale_is_measured(tmp_path: Path) -> None:
     assert kinds == [("groups", None), ("idle", None), *growth]
     for result in report.results:
         assert all(found["median"] >= 0 for found in result["figures"].values())
-    assert [len(grid.rows) for grid in scale_grids(report)] == [1, 1, 5]
-    assert "(200 keys take " in scale_grids(report)[-1].title
+    assert [len(grid.rows) for grid in scale_tables(report)] == [1, 1, 5]
+    assert "(200 keys take " in scale_tables(report)[-1].title
     assert len(scale_charts(report)) == 3
     json.dumps(report.as_json(), allow_nan=False)
 

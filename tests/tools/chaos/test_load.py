@@ -15,7 +15,7 @@ import trio.testing
 
 from shardkv.errors import Maybe, NoKey, VersionMismatch
 from shardkv.tools.chaos.load import (
-    BULK_KEYS,
+    BULK_KEY_COUNT,
     BulkWriteWorkload,
     KvWorkload,
     KvWorkloadOptions,
@@ -101,7 +101,7 @@ def test_one_acknowledged_write_that_is_lost_is_found() -> None:
     assert any("illegal" in line for line in wrong)
 
 
-@pytest.mark.parametrize("lies_from", [None, BULK_KEYS + 5])
+@pytest.mark.parametrize("lies_from", [None, BULK_KEY_COUNT + 5])
 def test_a_large_write_that_is_lost_is_found(lies_from: int | None) -> None:
     kv: Any = Liar(lies_from)
 
@@ -110,7 +110,7 @@ def test_a_large_write_that_is_lost_is_found(lies_from: int | None) -> None:
         client = LyingClient("bulk", (kv,), {}, Random(1), Meter())
         with trio.move_on_after(1.0):
             await bulk.work(client)
-        assert BULK_KEYS + 5 < kv.puts < 2 * BULK_KEYS
+        assert BULK_KEY_COUNT + 5 < kv.puts < 2 * BULK_KEY_COUNT
         return await bulk.judge(client)
 
     wrong = trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -39,5 +39,5 @@ async def test_a_refused_move_is_not_counted(monkeypatch, autojump_clock):
 async def test_the_fault_move_tells_of_a_refusal_and_goes_on(monkeypatch):
     controllers = Controllers(Refused("busy"), None, None)
     monkeypatch.setattr(reconfig_faults, "unproxied_controller_client", lambda arena: controllers)
-    async with reconfig_faults.move(None, Random(0)) as text:  # this seed draws two moves
+    async with reconfig_faults.move_some_shards(None, Random(0)) as text:  # this seed draws two moves
         assert text == "refused: busy; shard 0 to group 2"

@@ -15,16 +15,16 @@ from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
 from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.chaos.arena import Arena
-from shardkv.tools.chaos.cluster import as_shardkv_system, saw_log_fork
+from shardkv.tools.chaos.cluster import as_shardkv_system, journal_records_log_fork
 from shardkv.tools.chaos.disk_faults import TRIGGER_WAIT_S
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
-from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
+from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, outcome_as_json
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import PowerLossDisk
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.inspect.verdict.run_checks import findings as findings_in
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place as findings_in
 from tests.support.histories import read_history
 from tests.tools.inspect.small_peer import make_peer
 
@@ -211,12 +211,12 @@ def test_a_request_that_a_bug_has_failed_is_a_violation(tmp_path: Path) -> None:
 
 def test_a_fork_is_found_in_the_journal_of_a_peer_that_has_started_again(tmp_path: Path) -> None:
     peer = make_peer(tmp_path / "peer")
-    assert not saw_log_fork(peer)
+    assert not journal_records_log_fork(peer)
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
         write_journal(txn, [JournalRecord(2, 1, FORKED_JOURNAL_LINE, 5, None), JournalRecord(3, 2, "start", 5, None)])
     log.close()
-    assert saw_log_fork(peer)
+    assert journal_records_log_fork(peer)
 
 
 class Surprised(KvWorkload):
@@ -259,7 +259,7 @@ def test_reports_are_summed_and_one_that_failed_fails_them_all(tmp_path: Path) -
         outcome.tally.faults.update(cycles)
         outcome.metrics["a wait"] = [float(len(cycles))]
         (tmp_path / name).mkdir()
-        (tmp_path / name / "report.json").write_text(json.dumps(summary(outcome)))
+        (tmp_path / name / "report.json").write_text(json.dumps(outcome_as_json(outcome)))
     one = CliRunner().invoke(cli, ["chaos", "--json", "--sum", str(tmp_path / "a")])
     assert one.exit_code == 0 and json.loads(one.output)["verdict"] == "passed"
     both = CliRunner().invoke(cli, ["chaos", "--json", "--sum", str(tmp_path / "a"), "--sum", str(tmp_path / "b")])

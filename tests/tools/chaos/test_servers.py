@@ -19,7 +19,7 @@ from click.testing import CliRunner
 from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.chaos.servers import open_servers
-from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call, load_system
+from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call_user_function, load_system
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, ProcessError
 from shardkv.tools.proxy import CUT
@@ -183,7 +183,7 @@ async def test_methods_may_block_or_be_async() -> None:
     async def twice(number: int) -> int:
         return 2 * number
 
-    assert await call(twice, 2) == 4 and await call(lambda number: number + 1, 2) == 3
+    assert await call_user_function(twice, 2) == 4 and await call_user_function(lambda number: number + 1, 2) == 3
 
 
 @pytest.mark.linux("shardkv chaos")

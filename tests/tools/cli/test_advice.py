@@ -102,7 +102,7 @@ def test_two_stops_at_once_warn_if_together_they_take_the_majority(cluster, caps
         cluster.stop, leader = stop_together, await cluster.leader(1)
         async with trio.open_nursery() as nursery:
             for name in cluster.addresses(1).keys() - {leader}:
-                nursery.start_soon(cluster_commands._stop, cluster, name)
+                nursery.start_soon(cluster_commands._stop_peer, cluster, name)
 
     trio.run(both)
     assert "only 1 of the 3 voters of group 1 work: it cannot serve" in capsys.readouterr().err

@@ -14,12 +14,12 @@ import pytest
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.net.tls import Certificate
-from shardkv.tools.cli.common import one_line_errors, printable
+from shardkv.tools.cli.common import one_line_errors, printable_text
 from shardkv.tools.cli.main import LINUX_ONLY_COMMANDS, cli
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.common.json_rows import text_fields
+from shardkv.tools.common.json_rows import text_or_base64_field
 from tests.support.cli import INIT, ROOT, call, serve
 
 pytestmark = pytest.mark.real_starts
@@ -291,8 +291,8 @@ def test_serve_called_wrongly_says_how(tmp_path: Path) -> None:
 
 
 def test_bytes_in_json() -> None:
-    assert text_fields("value", "ä".encode()) == {"value": "ä"}
-    assert text_fields("value", b"\xff\0") == {"value_base64": "/wA="}
+    assert text_or_base64_field("value", "ä".encode()) == {"value": "ä"}
+    assert text_or_base64_field("value", b"\xff\0") == {"value_base64": "/wA="}
 
 
 @pytest.mark.parametrize(
@@ -300,7 +300,7 @@ def test_bytes_in_json() -> None:
     [(b"plain", "plain"), ("ä".encode(), "ä"), (b"a\tb\n", r"a\x09b\x0a"), (b"\xff", r"\xff"), (b"a\\b", r"a\x5cb")],
 )
 def test_bytes_in_a_line(data: bytes, shown: str) -> None:
-    assert printable(data) == shown
+    assert printable_text(data) == shown
 
 
 def test_without_a_command_the_help_is_shown() -> None:

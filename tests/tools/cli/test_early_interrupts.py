@@ -105,7 +105,7 @@ def test_the_fork_server_quietly_drops_the_start_of_a_caller_that_was_killed(cap
 def test_the_fork_server_starts_a_program_for_a_caller_that_may_not_search_its_directory(tmp_path: Path) -> None:
     program = (
         "import os; from shardkv.tools.cluster.fork_server import *; os.chmod('.', 0); "
-        "print('exit code', fork_server().start(StartRequest(PEER_MODULES), 1, 2).read().decode())"
+        "print('exit code', get_or_start_fork_server().start(StartRequest(PEER_MODULES), 1, 2).read().decode())"
     )
     unprivileged = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
     command = [*unprivileged, sys.executable, "-P", "-c", program]

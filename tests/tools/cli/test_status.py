@@ -23,14 +23,14 @@ from shardkv.tools.cluster.procedures.member_change import refuse_if_quorum_need
 from shardkv.tools.cluster.remote import running, survey
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
-from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation, pending_operator_steps
 from tests.support.fake_peers import THREE, FakePeers, address, config, run_in_virtual_time
 
 
 @pytest.fixture
 def status(monkeypatch, tmp_path):
     """Runs the command. With `listed`, in a directory whose `cluster.toml` has these groups with so many peers."""
-    real_run = command.run
+    real_run = command.run_async_or_fail
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
         common, "run", lambda work, **_: real_run(lambda: trio.to_thread.run_sync(run_in_virtual_time, work))
@@ -261,7 +261,7 @@ def test_a_peer_of_another_cluster_at_a_members_address_is_no_member(status):
 
 
 def settled(peers, known, only=None):
-    return run_in_virtual_time(survey._poll_until_settled, RunningCluster(peers, known), Situation(), only)
+    return run_in_virtual_time(survey._poll_until_settled, RunningCluster(peers, known), ClusterSituation(), only)
 
 
 def test_a_group_says_whether_it_can_do_without_a_peer():
@@ -425,7 +425,7 @@ def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
 def test_a_long_command_can_be_pasted_whatever_its_folder_is_called(name):
     folder, lost = Path("x" * 70, name), frozenset({2})
     (step,) = pending_operator_steps(
-        Situation(folder, num=1, members=lost | {1}, down=lost, on_disk={"server-2-0": folder / "old"})
+        ClusterSituation(folder, num=1, members=lost | {1}, down=lost, on_disk={"server-2-0": folder / "old"})
     )
     printed = command._wrap_shell_command(step.commands[0]).replace("$ shardkv", "printf '%s|'", 1)
     words = subprocess.run(["sh", "-c", printed], capture_output=True, text=True, check=True).stdout

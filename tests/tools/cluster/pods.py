@@ -29,7 +29,7 @@ import shardkv
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import Denied
 from shardkv.tools.cluster.files.token_files import new_token
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 from tests.reference.pages import ROOT
 
 NAMESPACE = "store"
@@ -319,7 +319,7 @@ async def under_load(pods: Pods) -> None:
         await resize(pods, ["shardkv-group1-3", "shardkv-group1-4"])
         secret.write_text(text)
         await pods.roll()
-    async with network(b"", old) as rpc:
+    async with open_rpc_client(b"", old) as rpc:
         with pytest.raises(Denied):
             await peer_statuses(rpc, {name: f"{name}.shardkv.{NAMESPACE}.svc:7000" for name in pods.specs}, HANG_S)
     lost = ["shardkv-ctrl-0", "shardkv-group1-0"]

@@ -16,7 +16,7 @@ from shardkv.raftlog.net.frames import ConnectionKind, Deframer, Hello, decode_w
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import network, peer_status
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_status
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Freeze, Method, Put, encode_command
 from tests.support.clusters import running_cluster
@@ -54,7 +54,7 @@ async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) 
             token = Token.parse((await token_command(cluster, "add", role.name, "--role", role.name.lower())).stdout)
             for gid in (0, 1):
                 await wait_for_token(cluster, token, gid, known=True)
-            async with network(cluster.manifest.cluster, token) as rpc:
+            async with open_rpc_client(cluster.manifest.cluster, token) as rpc:
                 for name, (gid, method, args, needed) in attacks.items():
                     about = None if method in (Method.PEER_VIEW, Method.PEER_SHUTDOWN) else gid
                     body = await rpc.call(first_peer_address(cluster, gid), int(method), args, gid=about, timeout_s=10)
@@ -71,7 +71,7 @@ async def test_no_method_shows_the_records_of_the_controllers(tmp_path: Path, st
     async with running_cluster(tmp_path, replace(SMALL, store=store)) as cluster:
         for role, token in (await grant_role_tokens(cluster, Role.READ, Role.WRITE, Role.ADMIN)).items():
             allowed = set()
-            async with network(cluster.manifest.cluster, token) as rpc:
+            async with open_rpc_client(cluster.manifest.cluster, token) as rpc:
                 for method in sorted(Method, key=lambda method: method is Method.PEER_SHUTDOWN):
                     if (await rpc.call(first_peer_address(cluster, 0), int(method), [], gid=0, timeout_s=10))[
                         0
@@ -95,7 +95,7 @@ async def test_a_token_lasts_until_it_is_withdrawn_also_without_the_controllers(
         await cluster.start(data)
         await wait_for_token(cluster, token, 1, known=True)  # the last list that the peer has seen holds
         await cluster.start(controller)
-        async with network(cluster.manifest.cluster, token) as rpc:
+        async with open_rpc_client(cluster.manifest.cluster, token) as rpc:
             assert await peer_status(rpc, first_peer_address(cluster, 1), 5) is not None
             await token_command(cluster, "remove", "shop")
             with trio.fail_after(CHANGES_S):  # over the connection that is open
@@ -131,7 +131,7 @@ async def test_a_stranger_is_told_nothing_and_changes_nothing(tmp_path: Path) ->
             for body in Deframer().feed(bytes(said)):
                 assert "token" in decode_welcome(body).reason
             assert cluster_id not in said
-        async with network(cluster_id, cluster.manifest.token) as rpc:
+        async with open_rpc_client(cluster_id, cluster.manifest.token) as rpc:
             assert await peer_status(rpc, first_peer_address(cluster, 1), 5) is not None
 
 

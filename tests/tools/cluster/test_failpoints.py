@@ -23,7 +23,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import group_feature_levels, peer_statuses, set_and_list_failpoints
 from shardkv.tools.inspect.cluster.reader_client import peer_info
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from shardkv.tools.serve import main as serve
 from tests.support.clusters import clients, controller_addresses, running_cluster
 from tests.tools.inspect.small_peer import damage_record
@@ -145,7 +145,7 @@ async def bench(folder: Path, layout: Layout, monkeypatch: pytest.MonkeyPatch) -
         async with clients(cluster) as (kv, ctl, rpc):
             yield Bench(cluster, kv, ctl, rpc)
         await cluster.down()
-        assert findings([folder / name for name in cluster.manifest.names()]) == {}
+        assert problem_texts_by_place([folder / name for name in cluster.manifest.names()]) == {}
 
 
 @pytest.mark.slow

@@ -20,15 +20,15 @@ from shardkv.client.lock import SAFE_TTL_FRACTION
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
-from shardkv.tools.backup.restore import Installer
+from shardkv.tools.backup.restore import ShardInstaller
 from shardkv.tools.backup.source import FrozenGroupStandIn, checked_rows
 from shardkv.tools.cli.lock import GRACE_FRACTION_OF_TTL
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.added_peer_files import refuse_if_ever_configured
-from shardkv.tools.cluster.procedures.folder_source import open_source
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.procedures.folder_source import open_embedded_key_source
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, InstallChunk, Method
 from shardkv.wire.shard_copy import unpack_summary
@@ -78,7 +78,7 @@ def copied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Copied]:
     small = {"ctrl_peers": 1, "groups": 2, "replicas": 1}
 
     async def up() -> None:
-        with open_source(place / "notes", Layout.shards) as source:
+        with open_embedded_key_source(place / "notes", Layout.shards) as source:
             with early:
                 await cluster.up(Layout(**small, source=source))
             assert early.cancelled_caught and not cluster.manifest.published
@@ -113,9 +113,13 @@ def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: 
     with shardkv.open_sync(notes) as kv:
         kv.put_many({f"key-{number}": b"1" for number in range(50)})
     small = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
-    with cluster.locked(), open_source(notes, 1) as source:
+    with cluster.locked(), open_embedded_key_source(notes, 1) as source:
         cluster.prepare(Layout(**small, source=source))
-    with cluster.locked(), open_source(notes, 12) as source, pytest.raises(ClusterError, match="12 shards, not 1"):
+    with (
+        cluster.locked(),
+        open_embedded_key_source(notes, 12) as source,
+        pytest.raises(ClusterError, match="12 shards, not 1"),
+    ):
         cluster.prepare(Layout(**small, source=source))
     try:
         subprocess.run(
@@ -135,20 +139,20 @@ async def test_a_first_join_from_elsewhere_is_not_taken_for_the_copy(tmp_path, m
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put_many({f"key-{number}": b"1" for number in range(50)})
         await kv.put("key-0", b"1", ttl=3600)  # keys that expire excuse no empty shard
-    cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
+    cluster, install_all = LocalCluster(tmp_path / "c"), ShardInstaller.install_all
     small = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 2}
 
     async def with_a_join(installer, source, targets, tell):
         if copied_first:
             await install_all(installer, source, targets, tell)
         manifest = cluster.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
             await controller_client(rpc, manifest.controllers).init({1: manifest.groups[1].addresses})
         await install_all(installer, source, targets, tell)
 
-    monkeypatch.setattr(Installer, "install_all", with_a_join)
+    monkeypatch.setattr(ShardInstaller, "install_all", with_a_join)
     try:
-        with open_source(tmp_path / "notes", 2) as source:
+        with open_embedded_key_source(tmp_path / "notes", 2) as source:
             if not copied_first:
                 for _ in range(2):  # a rerun says the same
                     with pytest.raises(ClusterError, match="a group has joined during the copy, and 2 of 2 shards"):
@@ -167,17 +171,20 @@ async def test_a_first_join_from_elsewhere_is_not_taken_for_the_copy(tmp_path, m
 async def test_a_shard_counts_as_copied_only_at_its_owner(tmp_path, monkeypatch):
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put("a", b"1")  # the copy brings it to group 2, which does not join
-    cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
+    cluster, install_all = LocalCluster(tmp_path / "c"), ShardInstaller.install_all
 
     async def after_a_join(*args):
         manifest = cluster.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
             await controller_client(rpc, manifest.controllers).init({1: manifest.groups[1].addresses})
         await install_all(*args)
 
-    monkeypatch.setattr(Installer, "install_all", after_a_join)
+    monkeypatch.setattr(ShardInstaller, "install_all", after_a_join)
     try:
-        with open_source(tmp_path / "notes", 2) as source, pytest.raises(ClusterError, match="1 of 2 shards lack"):
+        with (
+            open_embedded_key_source(tmp_path / "notes", 2) as source,
+            pytest.raises(ClusterError, match="1 of 2 shards lack"),
+        ):
             await cluster.up(Layout(ctrl_peers=1, groups=2, replicas=1, shards=2, source=source))
     finally:
         await cluster.kill_all()
@@ -189,13 +196,13 @@ async def test_a_join_only_warns_if_no_shard_is_known_to_lack_the_copy(tmp_path,
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put("old", b"1", ttl=0.5 if event.startswith("expiry") else None)
     await trio.sleep(0.5)
-    cluster, install_all = LocalCluster(tmp_path / "c"), Installer.install_all
+    cluster, install_all = LocalCluster(tmp_path / "c"), ShardInstaller.install_all
 
     async def with_a_join(*given):
         if not event.endswith("before the copy"):
             await install_all(*given)
         manifest = cluster.manifest
-        async with network(manifest.cluster, manifest.token) as rpc, shardkv.connect(cluster.folder) as kv:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc, shardkv.connect(cluster.folder) as kv:
             controllers = controller_client(rpc, manifest.controllers)
             await controllers.init({gid: manifest.groups[gid].addresses for gid in (1, 2)})
             if event == "move":
@@ -209,9 +216,9 @@ async def test_a_join_only_warns_if_no_shard_is_known_to_lack_the_copy(tmp_path,
         if event.endswith("before the copy"):
             await install_all(*given)
 
-    monkeypatch.setattr(Installer, "install_all", with_a_join)
+    monkeypatch.setattr(ShardInstaller, "install_all", with_a_join)
     try:
-        with open_source(tmp_path / "notes", 1) as source:
+        with open_embedded_key_source(tmp_path / "notes", 1) as source:
             await cluster.up(Layout(ctrl_peers=1, groups=2, replicas=1, shards=1, source=source))
         assert "keys may be missing" in capsys.readouterr().err and cluster.manifest.published
     finally:
@@ -223,7 +230,7 @@ async def test_no_group_joins_before_the_copy_is_finished(tmp_path: Path) -> Non
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put("key", b"1")
     cluster = LocalCluster(tmp_path / "c")
-    with cluster.locked(), open_source(tmp_path / "notes", 1) as source:
+    with cluster.locked(), open_embedded_key_source(tmp_path / "notes", 1) as source:
         cluster.prepare(Layout(ctrl_peers=1, groups=1, replicas=1, shards=1, source=source))
     with pytest.raises(shardkv.Refused, match="`shardkv up --from` again"):
         await refuse_if_ever_configured(cluster.folder, 1)
@@ -236,7 +243,7 @@ async def test_nothing_is_made_or_started_from_a_damaged_folder(tmp_path: Path) 
     data = notes / "state" / "data.mdb"
     data.write_bytes(data.read_bytes().replace(b"a good value", b"a poor value"))
     try:
-        with open_source(notes, 12, cluster.folder) as source, pytest.raises(StoreError):
+        with open_embedded_key_source(notes, 12, cluster.folder) as source, pytest.raises(StoreError):
             await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1, source=source))
     finally:
         await cluster.kill_all()
@@ -250,7 +257,7 @@ async def test_a_key_does_not_live_longer_because_its_folder_was_closed(
         await kv.put("session", b"ann", ttl=3600)
     time_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3601 * 10**9)
-    with open_source(tmp_path, 1) as source:
+    with open_embedded_key_source(tmp_path, 1) as source:
         page = await FrozenGroupStandIn(source, None).call(Method.READ_SHARD, [0, 1, b"", 1 << 20], deadline_s=None)
     _, summary, entries, last, _ = page
     box = Box(GroupMachine(1))
@@ -271,7 +278,7 @@ def test_keys_are_sorted_only_if_needed_and_on_the_disk_of_the_cluster(
     cluster, folders, make = tmp_path / "c", [], tempfile.TemporaryFile
     monkeypatch.setattr(runs, "MAX_IN_MEMORY_BYTES", 1)
     monkeypatch.setattr(tempfile, "TemporaryFile", lambda **options: folders.append(options["dir"]) or make(**options))
-    with open_source(tmp_path / "notes", shards, cluster) as source:
+    with open_embedded_key_source(tmp_path / "notes", shards, cluster) as source:
         assert not folders
         cluster.mkdir()
         pages = [rows for shard in range(shards) for rows in checked_rows(source, shard, shards)]

@@ -11,7 +11,7 @@ import shardkv
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client
 
 pytestmark = pytest.mark.process
 
@@ -22,7 +22,10 @@ async def test_a_group_whose_change_still_runs_does_not_end(tmp_path: Path) -> N
     try:
         await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1))
         cluster.pause("server-1-0")
-        async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc, trio.open_nursery() as nursery:
+        async with (
+            open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc,
+            trio.open_nursery() as nursery,
+        ):
             nursery.start_soon(cluster.add_group, 2, 1)
             while (await controller_client(rpc, cluster.manifest.controllers).routing()).next is None:
                 await trio.sleep(0.1)

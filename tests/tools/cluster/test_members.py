@@ -29,7 +29,7 @@ from shardkv.tools.cluster.procedures.member_change import MemberChange
 from shardkv.tools.cluster.procedures.members import _quorum_warning_without_peer, add_peer, remove_peer
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.remote.health import judge_group
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_row
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_row
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.testkit.history.history import History
 from shardkv.tools.testkit.history.linearizability import judge as judge_history
@@ -58,7 +58,7 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
 
 def voters(cluster: LocalCluster, gid: int) -> tuple[int, ...]:
     async def ask() -> tuple[int, ...]:
-        async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+        async with open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc:
             found = await find_members(rpc, gid, cluster.addresses(gid).values())
         return () if found is None else found.membership.voting
 
@@ -67,7 +67,7 @@ def voters(cluster: LocalCluster, gid: int) -> tuple[int, ...]:
 
 async def listed(cluster: LocalCluster, gid: int) -> set[str]:
     """Where the controllers say that a group is."""
-    async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+    async with open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc:
         return set((await controller_client(rpc, cluster.manifest.controllers).routing()).addresses[gid])
 
 
@@ -281,7 +281,7 @@ async def use_keys(name: str, controllers: list[str], history: History, done: tr
 async def move_shards(cluster: LocalCluster, moves: list[int], done: trio.Event) -> None:
     """With one client, which was told only the first controllers. So the others need the controllers all the time."""
     rng = Random(1)
-    async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+    async with open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc:
         client = controller_client(rpc, cluster.manifest.controllers)
         while not done.is_set():
             moves.append(await client.move(rng.randrange(4), rng.choice((1, 2)), deadline_s=30))

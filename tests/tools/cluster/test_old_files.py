@@ -23,7 +23,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.renewal import record_repair_in_manifest, renew_controllers
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_status
 from tests.support.cli import call
 from tests.support.waiting import LIMIT_S, until
 
@@ -79,7 +79,7 @@ class Site:
         settings = read_settings(self.file(name))
 
         async def ask() -> dict:
-            async with network(self.manifest.cluster, self.manifest.token) as rpc:
+            async with open_rpc_client(self.manifest.cluster, self.manifest.token) as rpc:
                 return await peer_status(rpc, settings.address_of(settings.peer)) or {}
 
         return trio.run(ask)
@@ -89,7 +89,7 @@ class Site:
             until(lambda name=name: (one := self.status(name)).get("health") == "ok" and one["leader"] is not None)
 
     async def listed(self, controller: str, gid: int) -> set[str]:
-        async with network(self.manifest.cluster, self.manifest.token) as rpc:
+        async with open_rpc_client(self.manifest.cluster, self.manifest.token) as rpc:
             return set((await controller_client(rpc, [controller]).routing()).addresses[gid])
 
     def add(self, name: str, address: str) -> Path:

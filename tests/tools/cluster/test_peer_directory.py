@@ -11,7 +11,7 @@ from shardkv.errors import flatten_exception_group
 from shardkv.peer.host import run_peer
 from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.store.engine import CannotOpen, FormatMismatch
-from shardkv.tools.cluster.files.peer_directory import refuse_foreign, set_aside
+from shardkv.tools.cluster.files.peer_directory import refuse_foreign_directory, set_aside
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import free_ports, has_data
@@ -73,7 +73,7 @@ def test_the_data_of_others_is_refused_and_damaged_data_is_not(settings, tmp_pat
     with shardkv.open_sync(tmp_path / "notes") as kv:
         kv.put("k", b"v")
     (tmp_path / "link").symlink_to("unmounted")
-    refuse_foreign(settings)
+    refuse_foreign_directory(settings)
     for change, told in (
         ({"peer": 1}, "data of server-1-0"),
         ({"cluster": b"c" * 16}, "another cluster"),
@@ -81,10 +81,10 @@ def test_the_data_of_others_is_refused_and_damaged_data_is_not(settings, tmp_pat
         ({"directory": tmp_path / "link"}, "is its disk mounted"),
     ):
         with pytest.raises(CannotOpen, match=told):
-            refuse_foreign(replace(settings, **change))
+            refuse_foreign_directory(replace(settings, **change))
     for file in settings.directory.glob("*/data.mdb"):
         file.write_bytes(b"x" * 20_000)
-    refuse_foreign(settings)
+    refuse_foreign_directory(settings)
 
 
 @pytest.mark.slow

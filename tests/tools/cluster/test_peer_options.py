@@ -24,8 +24,8 @@ from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.tools import serve
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.files.peer_directory import is_empty, with_disk_incarnation
-from shardkv.tools.cluster.files.peer_options import read_options
+from shardkv.tools.cluster.files.peer_directory import has_no_peer_data, with_disk_incarnation
+from shardkv.tools.cluster.files.peer_options import settings_from_options
 from shardkv.tools.cluster.files.setting_table import SETTINGS_BY_FILE_KIND, FileKind, env_var_name
 from shardkv.tools.cluster.files.token_files import read_token
 from shardkv.tools.cluster.files.toml_file import SettingsError
@@ -52,8 +52,8 @@ def variables(tmp_path: Path) -> dict[str, str]:
 
 def test_all_peers_come_to_the_same_members_and_an_option_overrides_its_variable(variables) -> None:
     variables |= {"SHARDKV_HEAL": "True", "SHARDKV_FOUND": "cluster", "SHARDKV_PORT": "tcp://127.0.0.1:1"}
-    first, warnings = read_options({}, variables, "kv-7-0")
-    second, _ = read_options({"found": "", "shards": "5"}, variables, "kv-2.kv.svc-9")
+    first, warnings = settings_from_options({}, variables, "kv-7-0")
+    second, _ = settings_from_options({"found": "", "shards": "5"}, variables, "kv-2.kv.svc-9")
     assert (first.name, first.found, first.heal, first.shards, any(warnings)) == (
         "server-1-0",
         "cluster",
@@ -64,25 +64,25 @@ def test_all_peers_come_to_the_same_members_and_an_option_overrides_its_variable
     assert (second.name, second.found, second.shards, second.listen) == ("server-1-2", "", 5, first.peers[2])
     assert (first.secret, first.admin, first.membership) == (OLD, ADMIN.verifier, second.membership)
     assert first.incarnation == 257819221227757  # disks have it, so it must never change
-    assert read_options({"incarnations": "7, 8,9", "peer": "1"}, variables, "kv-0")[0].incarnation == 8
+    assert settings_from_options({"incarnations": "7, 8,9", "peer": "1"}, variables, "kv-0")[0].incarnation == 8
 
 
 def test_the_limits_of_the_page_are_accepted(variables) -> None:
     (text,) = re.findall(r"`(connections_max=.*?)`", (ROOT / "docs/reference/settings.md").read_text())
-    assert read_options({}, variables | {"SHARDKV_LIMITS": text}, "kv-0")[0].limits["clients_max"] == 4096
+    assert settings_from_options({}, variables | {"SHARDKV_LIMITS": text}, "kv-0")[0].limits["clients_max"] == 4096
 
 
 @pytest.mark.parametrize("founder", range(3))
 def test_an_added_peer_accepts_the_incarnations_of_its_group_though_a_founder_is_gone(variables, founder) -> None:
-    given = read_options({}, variables, "kv-0")[0].incarnations[founder] + 7
+    given = settings_from_options({}, variables, "kv-0")[0].incarnations[founder] + 7
     peers = "127.0.0.1:1, 127.0.0.1:2, 5=127.0.0.1:3, 6=127.0.0.1:4"
-    settings = read_options({"peers": peers, "controllers": peers}, variables, "kv-2")[0]
+    settings = settings_from_options({"peers": peers, "controllers": peers}, variables, "kv-2")[0]
     assert (settings.name, settings.listen[1], settings.controllers[2]) == ("server-1-5", 3, "127.0.0.1:3")
     assert settings.ancestors.is_near(given) and settings.lowest_incarnation(6) <= given
     raft_replica.create_peer_directory(replace(settings, incarnations={5: given}), recover_to=LogId(2, 9))
     assert with_disk_incarnation(settings).incarnation == given
     with pytest.raises(StoreError, match="two groups"):
-        with_disk_incarnation(read_options({"peers": peers, "incarnations": "1,2,3,3"}, variables, "kv-2")[0])
+        with_disk_incarnation(settings_from_options({"peers": peers, "incarnations": "1,2,3,3"}, variables, "kv-2")[0])
 
 
 def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None:
@@ -120,7 +120,7 @@ def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None
 )
 def test_a_wrong_option_is_told_in_one_line(variables, given, told) -> None:
     with pytest.raises(SettingsError, match=re.escape(told)) as error:
-        read_options({"peer": "0", **given}, variables, "kv")
+        settings_from_options({"peer": "0", **given}, variables, "kv")
     assert OLD.text not in str(error.value)
 
 
@@ -137,7 +137,7 @@ def test_a_wrong_option_is_told_in_one_line(variables, given, told) -> None:
 def test_a_wrong_file_of_secrets_is_told(variables, tmp_path, text, told) -> None:
     (tmp_path / "other").write_text(text)
     with pytest.raises(SettingsError, match=told):
-        read_options({"secret_file": f"{tmp_path}/other"}, variables, "kv-0")
+        settings_from_options({"secret_file": f"{tmp_path}/other"}, variables, "kv-0")
 
 
 def test_commands_read_the_file_of_the_secret_while_it_has_two(tmp_path) -> None:
@@ -161,7 +161,7 @@ async def test_a_waiting_peer_takes_both_secrets_and_tells_inspect_why(
 ) -> None:
     (tmp_path / "two").write_text(f"{OLD.text}\n{NEW.text}\n")
     (tmp_path / "two").chmod(0o644)
-    settings, warnings = read_options({"secret_file": f"{tmp_path}/two"}, variables, "kv-0")
+    settings, warnings = settings_from_options({"secret_file": f"{tmp_path}/two"}, variables, "kv-0")
     assert "other users may read it" in warnings[0]
     assert {builtin_token_roles(settings).find(token_id(one.verifier))[1] for one in (OLD, NEW)} == {Role.PEER}
     waiting, address, empty = (
@@ -187,7 +187,7 @@ async def test_a_waiting_peer_takes_both_secrets_and_tells_inspect_why(
 async def test_a_peer_that_is_killed_while_it_makes_its_disk_is_empty_or_starts_without_a_vote(
     variables, monkeypatch, at, databases
 ) -> None:
-    settings, create, made = read_options({}, variables, "kv-0")[0], raft_replica.LmdbEngine.create, []
+    settings, create, made = settings_from_options({}, variables, "kv-0")[0], raft_replica.LmdbEngine.create, []
     (settings.directory / "lost+found").mkdir(parents=True)
 
     async def agreed(settings, on_event, still_empty):
@@ -204,7 +204,7 @@ async def test_a_peer_that_is_killed_while_it_makes_its_disk_is_empty_or_starts_
         patched.setattr(empty_peer, "wait_until_may_create_data", agreed)
         patched.setattr(raft_replica.LmdbEngine, "create", dies)
         await empty_peer.create_data_when_allowed(settings, print, trio.Event())
-    assert is_empty(settings.directory) == (not databases)
+    assert has_no_peer_data(settings.directory) == (not databases)
     if databases:
         disk = open_disk(settings.directory, with_disk_incarnation(settings).stamp("log"), GroupMachine(12), 0)
         disk.log.close()
@@ -214,7 +214,7 @@ async def test_a_peer_that_is_killed_while_it_makes_its_disk_is_empty_or_starts_
 
 @pytest.mark.parametrize("answer", [None, LogId(2, 9)])
 async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(variables, monkeypatch, answer) -> None:
-    settings, stop, asked = read_options({"heal": "1"}, variables, "kv-0")[0], trio.Event(), []
+    settings, stop, asked = settings_from_options({"heal": "1"}, variables, "kv-0")[0], trio.Event(), []
 
     async def meanwhile(rpc, settings, waiting):
         asked.append((settings.directory / "state").mkdir())
@@ -222,7 +222,7 @@ async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(varia
             raise empty_peer._MustWait("no majority")
         return settings, answer
 
-    monkeypatch.setattr(empty_peer, "_decide_how_to_create_data", meanwhile)
+    monkeypatch.setattr(empty_peer, "_try_to_found_heal_or_join", meanwhile)
     with trio.fail_after(60):
         assert not await empty_peer.create_data_when_allowed(
             settings, lambda e: e["text"] == empty_peer.DIRECTORY_FILLED_MESSAGE and stop.set(), stop
@@ -232,7 +232,7 @@ async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(varia
 
 @pytest.mark.parametrize("left", ["state", "notes.txt", ".old", "lost+found"])
 async def test_a_directory_with_anything_in_it_is_not_healed(variables, left) -> None:
-    settings = read_options({"heal": "1", "found": "group"}, variables, "kv-0")[0]
+    settings = settings_from_options({"heal": "1", "found": "group"}, variables, "kv-0")[0]
     raft_replica.create_peer_directory(settings)
     shutil.rmtree(settings.directory / "log")
     (settings.directory / "state").rename(settings.directory / left)

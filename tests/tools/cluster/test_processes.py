@@ -30,11 +30,11 @@ from shardkv.store.stamp import STAMP_KEY
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import network, set_and_list_failpoints
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, set_and_list_failpoints
 from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
 from shardkv.tools.demos.demo import put_and_check_demo_keys as demo_spread
 from shardkv.tools.inspect.text.formatting import format_time
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from shardkv.wire.protocol import Method
 from tests.support.clusters import check_values, clients, controller_addresses, running_cluster, spread_puts
 from tests.support.waiting import growing_deadlines
@@ -225,13 +225,13 @@ async def test_a_flipped_bit_is_found_named_and_repaired_from_the_state(tmp_path
     wanted = b"value-00000000000003"
     assert wanted in content
     data.write_bytes(content.replace(wanted, b"walue-00000000000003"))
-    found = findings([directory])
+    found = problem_texts_by_place([directory])
     assert any("checksum" in finding for told in found.values() for finding in told), found
     async with running_cluster(cluster.folder, SMALL) as again, clients(again) as (kv, _, _):
         told = [event["text"] for event in again.process("server-1-0").events() if event["event"] == "repaired"]
         assert len(told) == 1 and "entries" in told[0] and "checksum" in told[0]
         await check_values(kv, {f"k{i}": f"value-{i:014}".encode() for i in range(12)})
-    assert not any(findings([directory]).values())
+    assert not any(problem_texts_by_place([directory]).values())
 
 
 async def test_an_interrupted_up_leaves_no_peer(tmp_path: Path) -> None:
@@ -270,7 +270,7 @@ async def test_a_join_names_the_group_that_it_waits_for(tmp_path: Path, monkeypa
 async def test_a_cancel_that_comes_too_late_says_so(tmp_path: Path) -> None:
     async with (
         running_cluster(tmp_path / "c", SMALL) as cluster,
-        network(cluster.manifest.cluster, cluster.manifest.token) as rpc,
+        open_rpc_client(cluster.manifest.cluster, cluster.manifest.token) as rpc,
     ):
         (first,) = await ControllerClient(rpc, list(cluster.addresses(0).values())).history(1, 1)
         words = ("ctrl", "cancel", first.request.hex(), "--dir", str(tmp_path / "c"))

@@ -19,7 +19,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from tests.tools.inspect.small_peer import damage_record
 
 pytestmark = pytest.mark.process
@@ -115,7 +115,7 @@ async def test_a_peer_repairs_its_log_gets_a_new_state_and_is_replaced(tmp_path:
             await until_whole(cluster, PEER, applied)
             assert await kv.get("k8") == (b"value 8", 1)
         await cluster.down()
-        assert findings([tmp_path / name for name in cluster.manifest.names()]) == {}
+        assert problem_texts_by_place([tmp_path / name for name in cluster.manifest.names()]) == {}
     finally:
         with trio.CancelScope(shield=True):
             await cluster.kill_all()

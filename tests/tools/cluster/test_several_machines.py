@@ -36,7 +36,7 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.remote.peer_calls import network, peer_status, request_disk_replacement
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_status, request_disk_replacement
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
@@ -96,7 +96,7 @@ class Machines:
 
     async def until(self, name: str, **wanted: Any) -> dict[str, Any]:
         """The peer's status once it is like this."""
-        async with network(self.manifest.cluster, self.manifest.token) as rpc:
+        async with open_rpc_client(self.manifest.cluster, self.manifest.token) as rpc:
             while True:
                 status = await peer_status(rpc, self.addresses[name])
                 if status is not None and all(status[key] == value for key, value in wanted.items()):
@@ -141,7 +141,7 @@ async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network
             there.serve(name, "--new")
         assert there.manifest.token is not None
         monkeypatch.setenv("SHARDKV_TOKEN", there.manifest.token.text)
-        async with network(there.manifest.cluster, there.manifest.token) as rpc:
+        async with open_rpc_client(there.manifest.cluster, there.manifest.token) as rpc:
             await ControllerClient(rpc, there.manifest.controllers).init({1: there.manifest.groups[1].addresses})
         async with shardkv.connect(there.manifest.controllers, deadline_s=60, token=there.manifest.token.text) as kv:
             await kv.put("k", b"v")
@@ -152,7 +152,9 @@ async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network
                 found = {sample.name: sample.value for family in read_metrics(text) for sample in family.samples}
                 assert code == 200 and found["shardkv_healthy"] == 1 and found["shardkv_requests_total"] >= 1
                 assert await watched(there.monitored[name], "/readyz") == (200, "ok\n")
-            async with network(there.manifest.cluster, there.manifest.token) as rpc:  # another group's must not take it
+            async with open_rpc_client(
+                there.manifest.cluster, there.manifest.token
+            ) as rpc:  # another group's must not take it
                 with pytest.raises(WrongServer):
                     await request_disk_replacement(rpc, there.addresses["server-1-0"], 2, 2, 9)
                 answer = await rpc.call(there.addresses["server-1-0"], Method.PEER_REPLACE, [2, 9])
@@ -189,6 +191,6 @@ async def test_the_address_of_one_follower_is_enough_to_raise_the_level_of_its_g
             await there.until(name, health="ok", level=1)
         while (leader := (await there.until(group[0]))["leader"]) is None:
             await trio.sleep(0.05)
-        async with network(there.manifest.cluster, there.manifest.secret) as rpc:
+        async with open_rpc_client(there.manifest.cluster, there.manifest.secret) as rpc:
             await raise_group_level(GroupCaller(rpc, 1, [there.addresses[group[leader - 1]]], rng=Random(0)), 2, 60)
         await there.until(group[leader], level=2)

@@ -19,7 +19,7 @@ import trio
 
 import shardkv
 from shardkv.config import MAX_CONFIG_NUM
-from shardkv.raftlog.codec import MAX_INT
+from shardkv.raftlog.codec import INT_LIMIT
 from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.address import parse_address
@@ -32,9 +32,9 @@ from shardkv.raftlog.net.frames import (
     decode_replies,
     decode_welcome,
     encode_batch,
+    encode_frame,
     encode_message_bytes,
     encode_request,
-    frame,
 )
 from shardkv.raftlog.net.tcp_link import ClientHandshake
 from shardkv.raftlog.net.tcp_server import NO_TOKEN_MESSAGE
@@ -59,7 +59,9 @@ LIMIT_S = 30.0
 """No wait may take longer."""
 USERS = (Role.WRITE, Role.ADMIN)
 EVERYBODY = (Role.NOBODY, *USERS)
-BOMB = frame(b"\x81\x83\x01\x01\x9a" + (MAX_FRAME_BYTES - 64).to_bytes(4, "big") + b"\x80" * (MAX_FRAME_BYTES - 64))
+BOMB = encode_frame(
+    b"\x81\x83\x01\x01\x9a" + (MAX_FRAME_BYTES - 64).to_bytes(4, "big") + b"\x80" * (MAX_FRAME_BYTES - 64)
+)
 
 
 def requests(method: Method, args: list[Any], count: int = 1) -> bytes:
@@ -190,13 +192,16 @@ def target(shared: Target) -> Iterator[Target]:
 
 @pytest.mark.slow
 def test_garbage_closes_its_connection(target: Target) -> None:
-    for data, reason in ((b"GET / HTTP/1.0\r\n\r\n", "a frame of 1195725856 bytes"), (frame(b""), "no handshake: ")):
+    for data, reason in (
+        (b"GET / HTTP/1.0\r\n\r\n", "a frame of 1195725856 bytes"),
+        (encode_frame(b""), "no handshake: "),
+    ):
         assert target.connect().ask(data) == b""
         target.logs(reason)
     for data, reason in (
         (b"\xff" * 4, f"a frame of 4294967295 bytes; at most {MAX_FRAME_BYTES}"),
-        (frame(b"\x81" * 500 + b"\x80"), "nesting depth"),
-        (frame(b"\x81\x83\x01\x01\x81\xd8\x1c\x80"), "tag 28"),
+        (encode_frame(b"\x81" * 500 + b"\x80"), "nesting depth"),
+        (encode_frame(b"\x81\x83\x01\x01\x81\xd8\x1c\x80"), "tag 28"),
     ):
         for role in EVERYBODY:
             assert target.client(role).ask(data) == b""
@@ -210,7 +215,7 @@ def test_loris_does_not_prolong_a_handshake_by_single_bytes(target: Target) -> N
         if role:
             hello = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=1), target.tokens[role]).hello
             assert decode_welcome(line.ask(hello)).answer is HandshakeStatus.PROVE
-    for byte in frame(bytes(200))[:-1]:
+    for byte in encode_frame(bytes(200))[:-1]:
         for line in lines:
             line.send(bytes([byte]))
         closed = select([line.socket for line in lines], [], [], 0.1 if lines else 0)[0]
@@ -291,7 +296,7 @@ def test_views_are_for_the_operator_and_show_no_other_directory(target: Target) 
 
 def test_identity_of_a_peer_cannot_be_taken_and_a_stranger_is_told_no_id(target: Target) -> None:
     right = target.cluster._local.manifest.cluster
-    for cluster, incarnation in ((bytes(16), 1), (right, 1), (right, MAX_INT - 1)):
+    for cluster, incarnation in ((bytes(16), 1), (right, 1), (right, INT_LIMIT - 1)):
         hello = Hello(ConnectionKind.PEER, cluster, 1, incarnation=incarnation)
         assert target.connect().greet(hello, None) == Welcome(HandshakeStatus.DENIED, NO_TOKEN_MESSAGE)
         for role in USERS:
@@ -301,7 +306,7 @@ def test_identity_of_a_peer_cannot_be_taken_and_a_stranger_is_told_no_id(target:
 
 def test_term_that_cannot_be_is_refused_even_from_a_peer(target: Target) -> None:
     manifest = target.cluster._local.manifest
-    stranger = Hello(ConnectionKind.PEER, manifest.cluster, 1, incarnation=MAX_INT - 1)
+    stranger = Hello(ConnectionKind.PEER, manifest.cluster, 1, incarnation=INT_LIMIT - 1)
     assert target.connect().greet(stranger, manifest.secret).answer is HandshakeStatus.REFUSED
     hello = Hello(ConnectionKind.PEER, manifest.cluster, 1, incarnation=manifest.groups[1].incarnations[0])
     before = target.status()["term"]
@@ -310,8 +315,8 @@ def test_term_that_cannot_be_is_refused_even_from_a_peer(target: Target) -> None
         assert line.greet(hello, token).answer is (
             HandshakeStatus.WELCOME if role is Role.PEER else HandshakeStatus.DENIED
         )
-        assert line.ask(*encode_batch([encode_message_bytes(Heartbeat(MAX_INT - 1, 0))])) == b""
-    target.logs(f"a message of term {MAX_INT - 1}")
+        assert line.ask(*encode_batch([encode_message_bytes(Heartbeat(INT_LIMIT - 1, 0))])) == b""
+    target.logs(f"a message of term {INT_LIMIT - 1}")
     assert target.status()["term"] == before
 
 
@@ -321,7 +326,7 @@ def test_poison_does_not_reach_the_records_of_the_controllers(target: Target) ->
 
 @pytest.mark.parametrize(
     ("incarnation", "reason"),
-    [(MAX_INT - 1, "it has not lost its disk"), (MAX_INT, "an incarnation is an integer from 1 to")],
+    [(INT_LIMIT - 1, "it has not lost its disk"), (INT_LIMIT, "an incarnation is an integer from 1 to")],
     ids=["replace", "replace_crash"],
 )
 def test_a_replacement_is_for_the_operator_and_is_checked(target: Target, incarnation: int, reason: str) -> None:

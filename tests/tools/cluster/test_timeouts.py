@@ -8,7 +8,7 @@ import trio
 from click.testing import CliRunner
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.raft_replica import health, raft_config
+from shardkv.peer.raft_replica import health_text, raft_config
 from shardkv.raftlog.config import (
     DEFAULT_ELECTION_TIMEOUT_MS,
     DEFAULT_HEARTBEAT_MS,
@@ -23,7 +23,7 @@ from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster, UpReport
-from shardkv.tools.cluster.procedures.added_peer_files import _write_group
+from shardkv.tools.cluster.procedures.added_peer_files import _write_group_files
 from shardkv.tools.cluster.procedures.members import add_peer
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.procedures.replacement import replace_peer
@@ -68,7 +68,7 @@ def test_they_reach_the_core_and_change_nothing_else(tmp_path: Path) -> None:
 
 def test_they_reach_the_later_files_of_a_cluster_of_init(tmp_path: Path) -> None:
     assert init(tmp_path, "--election-timeout-ms 1000 --heartbeat-ms 200").exit_code == 0
-    _write_group(tmp_path, need_manifest(tmp_path), 2, ("[::1]:3",))
+    _write_group_files(tmp_path, need_manifest(tmp_path), 2, ("[::1]:3",))
     trio.run(renew_controllers, LocalCluster(tmp_path), ["[::1]:4"])
     assert in_files(tmp_path) == {f"server-{gid}-0": (1000, 200) for gid in range(3)}
     assert need_manifest(tmp_path).election_timeout_ms == 1000
@@ -227,8 +227,8 @@ def test_a_restarted_peer_is_not_well_before_it_can_take_over() -> None:
         group.crash(*others)
         group.start(*others)
         await trio.sleep(1)
-        assert all(health(group.peers[peer].node).startswith("restarted") for peer in others)
-        await world._until(lambda: all(health(peer.node) == "ok" for peer in group.peers.values()), 0.01)
+        assert all(health_text(group.peers[peer].node).startswith("restarted") for peer in others)
+        await world._until(lambda: all(health_text(peer.node) == "ok" for peer in group.peers.values()), 0.01)
         began = world.now()
         assert await group.peers[leader].node.hand_over() and world.now() - began < SLOWEST.heartbeat_s
 

@@ -14,9 +14,9 @@ import shardkv
 from shardkv.embedded import open_folder
 from shardkv.peer.raft_replica import create_peer_directory
 from shardkv.store.directory import chown_new_paths_like_parent, make_directory, take_ownership
-from shardkv.tools.backup.folder import must_be_empty
+from shardkv.tools.backup.folder import require_empty_folder
 from shardkv.tools.cluster.files.claim import non_cluster_file_names
-from shardkv.tools.cluster.files.peer_directory import is_empty, set_aside
+from shardkv.tools.cluster.files.peer_directory import has_no_peer_data, set_aside
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import has_data
 from tests.support.cli import call
@@ -44,15 +44,15 @@ def test_a_new_volume_is_empty_for_peers_clusters_restores_and_stores(tmp_path: 
         (tmp_path / name).mkdir(parents=True)
     for name in (".bashrc", ".ash_history", ".DS_Store", "nohup.out", "aquota.user"):
         (tmp_path / name).touch()
-    assert is_empty(tmp_path) and not has_data(tmp_path) and not non_cluster_file_names(tmp_path)
-    must_be_empty(tmp_path)
+    assert has_no_peer_data(tmp_path) and not has_data(tmp_path) and not non_cluster_file_names(tmp_path)
+    require_empty_folder(tmp_path)
     open_folder(tmp_path).close()
 
 
 def test_what_fsck_has_found_is_not_taken_for_empty(tmp_path: Path) -> None:
     (volume := tmp_path / "server-1-0").joinpath("lost+found", "#12").mkdir(parents=True)
-    assert not is_empty(volume) and has_data(volume)
-    for check in (must_be_empty, open_folder):
+    assert not has_no_peer_data(volume) and has_data(volume)
+    for check in (require_empty_folder, open_folder):
         with pytest.raises(shardkv.Refused, match=r"lost\+found"):
             check(volume)
     assert "server-1-0/lost+found" in call("up", "--detach", "--dir", tmp_path).stderr
@@ -60,7 +60,7 @@ def test_what_fsck_has_found_is_not_taken_for_empty(tmp_path: Path) -> None:
 
 def test_a_trash_folder_is_not_taken_for_empty(tmp_path: Path) -> None:
     (tmp_path / ".Trash-0/files/log").mkdir(parents=True)
-    assert not is_empty(tmp_path)
+    assert not has_no_peer_data(tmp_path)
 
 
 def test_the_owners_lock_is_not_written_through_a_link(tmp_path: Path) -> None:

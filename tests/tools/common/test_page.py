@@ -9,31 +9,31 @@ from random import Random
 
 import pytest
 
-from shardkv.tools.bench.page import page
-from shardkv.tools.bench.report import Report, format_median, spread_text
+from shardkv.tools.bench.page import render_report_page
+from shardkv.tools.bench.report import Report, format_median, format_spread_percent
 from shardkv.tools.common.page import (
     MAX_DRAWN_SPANS,
     MAX_TABLE_ROWS,
     Axis,
-    Bars,
+    BarChart,
     Card,
     Grid,
     Lane,
     Lanes,
-    Lines,
+    LineChart,
     Page,
     Span,
     SpanKind,
+    render_svg,
     role_spans,
-    svg,
 )
-from shardkv.tools.common.page import number as format_number
+from shardkv.tools.common.page import format_compact_number as format_number
 from tests.support.chromium import chromium
 from tests.tools.page_contents import DrawnSpan, PageContents
 
 EVIL = "<script>alert(1)</script>\"'&"
-BARS = Bars("a < b & c", "s", ("one", "two"), (("first", (1.0, None)), ("second", (0.0, float("nan")))))
-LINES = Lines("times", "x", "y", {"a": [(1.0, 10.0), (1000.0, 20.0)], "b": []}, log_x=True)
+BARS = BarChart("a < b & c", "s", ("one", "two"), (("first", (1.0, None)), ("second", (0.0, float("nan")))))
+LINES = LineChart("times", "x", "y", {"a": [(1.0, 10.0), (1000.0, 20.0)], "b": []}, log_x=True)
 KINDS = (
     SpanKind("up", "it runs", told=True),
     SpanKind("sign", "something", "sign", sign="x"),
@@ -48,18 +48,18 @@ def lanes(*found: Lane, end: float = 10.0) -> Lanes:
 # --- charts ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("chart", [BARS, LINES, Lines("none", "x", "y", {}), Bars("none", "s", ("one",), ())])
-def test_a_chart_is_well_formed_in_a_file_and_in_a_page(chart: Bars | Lines) -> None:
-    assert tree.fromstring(svg([chart])).tag.endswith("svg")
+@pytest.mark.parametrize("chart", [BARS, LINES, LineChart("none", "x", "y", {}), BarChart("none", "s", ("one",), ())])
+def test_a_chart_is_well_formed_in_a_file_and_in_a_page(chart: BarChart | LineChart) -> None:
+    assert tree.fromstring(render_svg([chart])).tag.endswith("svg")
     assert chart.title in PageContents(Page("t", [chart]).html()).words
 
 
 def test_missing_values_are_no_bars() -> None:
-    assert svg([BARS]).count("n/a") == 2
+    assert render_svg([BARS]).count("n/a") == 2
 
 
 def test_charts_in_a_file_do_not_overlap() -> None:
-    root = tree.fromstring(svg([BARS, LINES, BARS]))
+    root = tree.fromstring(render_svg([BARS, LINES, BARS]))
     inner = [child for child in root if child.tag.endswith("svg")]
     places = [(float(child.attrib["y"]), float(child.attrib["height"])) for child in inner]
     assert len(places) == 3 and all(y + height <= after for (y, height), (after, _) in pairwise(places))
@@ -70,7 +70,7 @@ def test_every_point_is_inside_its_chart() -> None:
     rng = Random(3)
     for log in (False, True):
         points = [(rng.lognormvariate(0, 4), rng.lognormvariate(0, 4)) for _ in range(50)]
-        drawn = tree.fromstring(svg([Lines("t", "x", "y", {"s": points}, log_x=log, log_y=log)]))
+        drawn = tree.fromstring(render_svg([LineChart("t", "x", "y", {"s": points}, log_x=log, log_y=log)]))
         (line,) = (node for node in drawn.iter() if node.tag.endswith("polyline"))
         for pair in line.attrib["points"].split():
             x, y = map(float, pair.split(","))
@@ -153,8 +153,8 @@ def test_no_text_can_be_markup() -> None:
     kind = SpanKind(EVIL, EVIL, "sign", sign=EVIL)
     grid = Grid(EVIL, [EVIL])
     grid.add(EVIL)
-    line = Lines(EVIL, EVIL, EVIL, {EVIL: [(1, 1)], "b": []})
-    bars = Bars(EVIL, EVIL, (EVIL, "b"), ((EVIL, (1.0, None)),), EVIL)
+    line = LineChart(EVIL, EVIL, EVIL, {EVIL: [(1, 1)], "b": []})
+    bars = BarChart(EVIL, EVIL, (EVIL, "b"), ((EVIL, (1.0, None)),), EVIL)
     block = Lanes(EVIL, [Lane(EVIL, [Span(EVIL, 0, 1, EVIL, EVIL)], EVIL)], [kind], Axis(0, 1, unit=EVIL), EVIL)
     block.timed = True
     pairs = [(EVIL, EVIL), ("What to do", f"`{EVIL}`")]
@@ -163,20 +163,20 @@ def test_no_text_can_be_markup() -> None:
     text = Page(EVIL, [block, grid, line, bars], EVIL, EVIL, True, [EVIL], **words).html()
     assert "<script>alert" not in text and text.count("<script") == 1
     assert DrawnSpan(EVIL, "sign", EVIL) in PageContents(text).spans
-    assert "<script" not in svg([line, bars])
+    assert "<script" not in render_svg([line, bars])
 
 
 def test_a_figure_that_is_missing_is_a_dash() -> None:
     found = {"a": {"median": 0.5, "spread": 0.25}, "b": {"median": None}}
     assert (format_median(found, "a", ".0%"), format_median(found, "b"), format_median(found, "c")) == ("50%", "-", "-")
-    assert (spread_text(found, "a"), spread_text(found, "c")) == ("25", "-")
+    assert (format_spread_percent(found, "a"), format_spread_percent(found, "c")) == ("25", "-")
 
 
 def test_the_page_of_a_benchmark_has_the_machine_the_charts_and_the_tables() -> None:
     names = ("processor", "cores", "file_system", "kernel", "python", "trio", "lmdb", "cbor2")
     probe = dict.fromkeys(("fdatasync_p50_ms", "fdatasync_p99_ms", "commit_p50_ms", "commit_p99_ms"), 0.2)
     report = Report("kv", "0.1.0", {**dict.fromkeys(names, "<x>"), "memory_gb": 8.0}, ["a < b"], [probe], 3.0)
-    text = page(report, [Grid("table", ["name"])], [BARS])
+    text = render_report_page(report, [Grid("table", ["name"])], [BARS])
     assert "&lt;x&gt;" in text and "<x>" not in text and "a &lt; b" in text
     assert "<svg" in text and "<h2>table</h2>" in text
 

@@ -14,14 +14,14 @@ from tests.support.waiting import LIMIT_S
 
 PARENT = """
 import os, time
-from shardkv.tools.common.workers import pool
+from shardkv.tools.common.workers import create_process_pool
 
 def here(number):
     time.sleep(0.2)
     return os.getpid()
 
 if __name__ == "__main__":
-    with pool(2) as workers:
+    with create_process_pool(2) as workers:
         print(*set(workers.map(here, range(4))), flush=True)
         time.sleep(60)
 """

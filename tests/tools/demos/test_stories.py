@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from shardkv.tools.cli.main import cli
 from shardkv.tools.demos.stories import STORIES, flip_bit, simulate_story_to_disks
-from shardkv.tools.inspect.cluster.reader_client import log_lines, peer_info
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.inspect.cluster.reader_client import peer_info, read_log_text_blocks
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 
 pytestmark = pytest.mark.virtual
 
@@ -27,7 +27,7 @@ def stories(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def entries(peer: Path) -> dict[int, dict[str, Any]]:
-    lines = [line for block in log_lines(peer, "jsonl") for line in block["text"].splitlines()]
+    lines = [line for block in read_log_text_blocks(peer, "jsonl") for line in block["text"].splitlines()]
     return {row["index"]: row for row in map(json.loads, lines)}
 
 
@@ -41,7 +41,7 @@ def everybody(folder: Path) -> list[Path]:
 
 @pytest.mark.slow
 def test_a_lost_vote_makes_two_leaders_of_one_term_and_two_committed_entries_of_one_index(stories: Path) -> None:
-    places = findings(everybody(stories / "lost-vote"))
+    places = problem_texts_by_place(everybody(stories / "lost-vote"))
     assert list(places) == ["group 1"] and "committed entry" in places["group 1"][0]
     logs = [entries(stories / "lost-vote" / f"server-1-{peer}") for peer in range(3)]
     leaders = {(row["term"], row["leader"]) for log in logs for row in log.values() if row["kind"] == "noop"}
@@ -52,7 +52,7 @@ def test_a_lost_vote_makes_two_leaders_of_one_term_and_two_committed_entries_of_
 @pytest.mark.slow
 def test_a_full_disk_refuses_puts_and_takes_deletes(stories: Path) -> None:
     folder = stories / "full-disk"
-    assert findings(everybody(folder)) == {}
+    assert problem_texts_by_place(everybody(folder)) == {}
     written = keys(folder / "server-1-0")
     assert any(key.startswith("evening") for key in written) and not any(key.startswith("refused") for key in written)
 
@@ -60,7 +60,7 @@ def test_a_full_disk_refuses_puts_and_takes_deletes(stories: Path) -> None:
 @pytest.mark.slow
 def test_a_partitioned_leader_keeps_entries_that_nobody_else_has(stories: Path) -> None:
     folder = stories / "partitioned-leader"
-    assert findings(everybody(folder)) == {}, "an uncommitted tail is no fault"
+    assert problem_texts_by_place(everybody(folder)) == {}, "an uncommitted tail is no fault"
     alone = [peer for peer in range(3) if any(k.startswith("lost") for k in keys(folder / f"server-1-{peer}"))]
     assert len(alone) == 1
     found = peer_info(folder / f"server-1-{alone[0]}")
@@ -70,7 +70,7 @@ def test_a_partitioned_leader_keeps_entries_that_nobody_else_has(stories: Path) 
 @pytest.mark.slow
 def test_a_controller_killed_in_a_move_leaves_a_change_posted_and_shards_frozen(stories: Path) -> None:
     folder = stories / "killed-in-a-move"
-    assert findings(everybody(folder)) == {}
+    assert problem_texts_by_place(everybody(folder)) == {}
     controllers = [peer_info(folder / f"server-0-{peer}")["config_committed"] for peer in range(3)]
     assert {(config["num"], config["next"]) for config in controllers} == {(1, 2)}
     states = {state for _, state, *_ in peer_info(folder / "server-2-0")["shards"]}
@@ -78,7 +78,7 @@ def test_a_controller_killed_in_a_move_leaves_a_change_posted_and_shards_frozen(
 
 
 def test_a_flipped_bit_is_named(stories: Path) -> None:
-    places = findings(everybody(stories / "flipped-bit"))
+    places = problem_texts_by_place(everybody(stories / "flipped-bit"))
     (place,) = places
     assert place.endswith("server-1-2") and "log/entries, record" in places[place][0]
 

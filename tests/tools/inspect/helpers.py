@@ -70,7 +70,7 @@ def commitment_of(places: list[Path], cluster: str, gid: int) -> CommitProof:
 
 def _ask_in_process(verb: str, *places: object, **options: object) -> Iterator[dict]:
     with redirect_stdout(io.StringIO()) as out:
-        verbs.answer(verb, json.loads(json.dumps(options)), list(map(str, places)))
+        verbs.answer_query(verb, json.loads(json.dumps(options)), list(map(str, places)))
     for row in map(json.loads, out.getvalue().splitlines()):
         if "error" in row:
             raise reader_client.Unreadable(places[0], row["error"], row["exit"])

@@ -6,9 +6,9 @@ from math import inf
 from pathlib import Path
 
 from shardkv.config import ShardConfig
-from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD_LINE
 from shardkv.wire import protocol as p
-from shardkv.wire.shard_copy import summary_without_source
+from shardkv.wire.shard_copy import new_empty_shard_summary
 from tests.support.disks import put_current_config
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, journal_record
 
@@ -23,7 +23,7 @@ def delete(numbers, prefix=b"user/"):
 
 def write_group(folder: Path, writes=(), journals=((),), term_3_ms=inf) -> Path:
     """Write a peer for each journal. `writes` are (ms after noon, command)."""
-    timed = [(1, p.Install(0, 1, summary_without_source(1))), *sorted(writes, key=lambda write: write[0])]
+    timed = [(1, p.Install(0, 1, new_empty_shard_summary(1))), *sorted(writes, key=lambda write: write[0])]
     log = [command(index, 2 + (ms > term_3_ms), one, time_ms=NOON_MS + ms) for index, (ms, one) in enumerate(timed, 2)]
     for peer, journal in enumerate(journals):
         PeerBuilder(peer, log, len(log) + 1, journal=journal).write(folder)
@@ -38,7 +38,7 @@ def outage_and_delete(folder: Path, prefix: bytes = b"user/") -> Path:
     """No leader from second 10 to 25, a delete of 300 keys in second 40, and 200 orders around them."""
     leader = [
         journal_record(1, "leader", 2, 0),
-        journal_record(10_000, NO_MAJORITY_HEARD, 2),
+        journal_record(10_000, NO_MAJORITY_HEARD_LINE, 2),
         journal_record(10_000, "follow", 2),
     ]
     leader.append(journal_record(25_000, "leader", 3, 0))

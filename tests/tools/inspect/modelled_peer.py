@@ -20,7 +20,7 @@ from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.wire.protocol import Delete, Freeze, Install, Put, encode_command
-from shardkv.wire.shard_copy import summary_without_source
+from shardkv.wire.shard_copy import new_empty_shard_summary
 from tests.shardkv.model import Model
 from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, noop
 
@@ -96,7 +96,7 @@ def apply_entry(machine: GroupMachine, txn: WriteTxn, entry: Entry) -> None:
 def make_modelled_log(seed: int, count: int = 30) -> ModelledLog:
     """Entry 1 the membership, 2 a leader's, 3 the shards, then `count` of commands, each with a few operations."""
     maker = _OperationGenerator(random.Random(seed))
-    installs = [plain(encode_command(Install(s, 1, summary_without_source(1)))) for s in range(SHARDS)]
+    installs = [plain(encode_command(Install(s, 1, new_empty_shard_summary(1)))) for s in range(SHARDS)]
     entries = [noop(2, 2, 0), _entry(3, installs)]
     rows: list[Rows] = [{}] * 4
     sessions: list[Sessions] = [{}] * 4

@@ -20,7 +20,7 @@ from shardkv.raftlog.storage import (
     state_tables,
     write_applied,
     write_compaction,
-    write_hard,
+    write_hard_state,
     write_journal,
 )
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Member, Membership
@@ -81,7 +81,7 @@ class PeerBuilder:
         try:
             with log.write() as txn:
                 append_entries(txn, self.entries)
-                write_hard(txn, HardState(last.term, None, self.commit))
+                write_hard_state(txn, HardState(last.term, None, self.commit))
                 write_journal(txn, list(self.journal))
                 if self.compact is not None:
                     write_compaction(txn, self.compact, MEMBERS)

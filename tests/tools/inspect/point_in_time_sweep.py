@@ -24,7 +24,7 @@ from shardkv import disks
 from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.disk.entry_events import events_of
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.undo_window import open_window
+from shardkv.tools.inspect.disk.undo_window import open_undo_window
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.point_in_time import cluster_state
 from shardkv.tools.inspect.text.time_parser import parse_time
@@ -152,7 +152,7 @@ def check_seed(seed: int) -> Counter:
         ends = [next(cluster_state.ask("heading", place)) for place in history.folder.glob("server-[12]-*")]
         counts.update(moves=len(history.moves), compacted=sum(end["base"][1] > 0 for end in ends))
         for place in history.folder.glob("server-[12]-0"):
-            with open_peer(place) as peer, open_window(peer, 3) as window:
+            with open_peer(place) as peer, open_undo_window(peer, 3) as window:
                 events = (one for entry in window.entries(window.first.index + 1, 1 << 40) for one in events_of(entry))
                 counts["live moves"] += len({one.num for one in events if getattr(one, "step", "") == "note"})
         return counts

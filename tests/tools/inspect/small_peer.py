@@ -15,7 +15,7 @@ from shardkv.raftlog.storage import (
     read_applied,
     state_tables,
     write_applied,
-    write_hard,
+    write_hard_state,
     write_journal,
 )
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Member, Membership
@@ -38,7 +38,7 @@ def make_peer(directory: Path) -> Path:
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     with log.write() as txn:
         append_entries(txn, [entry(index) for index in range(2, LAST + 1)])
-        write_hard(txn, HardState(TERM, 2, 8))
+        write_hard_state(txn, HardState(TERM, 2, 8))
         txn.put("meta", b"boot", b"\x01")
         write_journal(txn, [JournalRecord(1, 1, "start", 1, None)])
     log.close()

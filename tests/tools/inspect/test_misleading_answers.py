@@ -14,19 +14,19 @@ from shardkv.machine.versioned import encode_row
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.membership import write_disk_ids
 from shardkv.raftlog.recovery import recover
-from shardkv.raftlog.storage import LOG_TABLES, append_entries, write_group_and_wall_time, write_hard
+from shardkv.raftlog.storage import LOG_TABLES, append_entries, write_group_and_wall_time, write_hard_state
 from shardkv.raftlog.types import HardState, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.checks.findings import Finding, Verdict
 from shardkv.tools.inspect.report.verdict_page import verdict_page
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
-from shardkv.wire.shard_copy import encode_entries, encode_live_copy_position, summary_without_source
+from shardkv.wire.shard_copy import encode_entries, encode_live_copy_position, new_empty_shard_summary
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.modelled_peer import TABLES
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, journal_record, noop
 
-INSTALL = p.Install(0, 1, summary_without_source(1))
+INSTALL = p.Install(0, 1, new_empty_shard_summary(1))
 
 
 def rows(*words: object) -> list[dict]:
@@ -165,7 +165,7 @@ def test_a_new_disk_of_an_old_member_is_a_fault(tmp_path: Path, ids: dict[int, i
     places = [PeerBuilder(peer).write(tmp_path) for peer in range(3)]
     log = LmdbEngine.open(places[2] / "log", LOG_TABLES, None)
     with log.write() as txn:
-        write_hard(txn, HardState(1, None, 1, mode=VotingMode.FORMING))
+        write_hard_state(txn, HardState(1, None, 1, mode=VotingMode.FORMING))
         write_disk_ids(txn, ids)
     log.close()
     (found,) = (one for one in judge(places).findings if one.place == str(places[2]))

@@ -243,7 +243,7 @@ def test_the_last_commit_is_read_beside_a_reader_with_another_lock_file_than_the
 
 
 def test_follow_begins_again_if_the_peer_starts_during_its_first_reads(peer, monkeypatch):
-    style_of, starts = follow_log.style_of, [peer / "log"]
+    style_of, starts = follow_log.display_style_of, [peer / "log"]
 
     def start_meanwhile(opened):
         if starts:
@@ -251,7 +251,7 @@ def test_follow_begins_again_if_the_peer_starts_during_its_first_reads(peer, mon
         return style_of(opened)
 
     os.utime(peer / "log/owner.lock", ns=(0, 0))
-    monkeypatch.setattr(follow_log, "style_of", start_meanwhile)
+    monkeypatch.setattr(follow_log, "display_style_of", start_meanwhile)
     with closing(follow_log.follow(peer)) as rows:
         assert next(rows)["from"] == LAST + 1 and not starts
 
@@ -268,7 +268,7 @@ def read_while_it_starts(directory):
 def test_nothing_is_printed_that_was_read_after_the_start(peer, monkeypatch, capsys, verb, printed):
     os.utime(peer / "state/owner.lock", ns=(0, 0))
     monkeypatch.setattr(verbs, "_function_of", lambda verb: read_while_it_starts)
-    assert verbs.answer(verb, {}, [str(peer)]) == 3
+    assert verbs.answer_query(verb, {}, [str(peer)]) == 3
     *rows, last = map(json.loads, capsys.readouterr().out.splitlines())
     assert [row["index"] for row in rows] == printed and "its peer has started" in last["error"]
 

@@ -38,7 +38,9 @@ def pairs(*arguments, **options):
 
 
 def checked(data: bytes) -> int:
-    return duplicates.check_file(lambda: read_batches(io.BytesIO(data), KeyValueColumnNames(), InputWarnings()))
+    return duplicates.validate_and_count_rows(
+        lambda: read_batches(io.BytesIO(data), KeyValueColumnNames(), InputWarnings())
+    )
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from shardkv.raftlog.net.access import NONCE_BYTES
-from shardkv.raftlog.net.frames import Deframer, FrameError, HandshakeStatus, Welcome, frame
+from shardkv.raftlog.net.frames import Deframer, FrameError, HandshakeStatus, Welcome, encode_frame
 from shardkv.tools.proxy import CUT, PERFECT, Conditions, HandshakeFramesPerSide, OneWayFrameFlow, ProxyLink
 
 HELLO = b"hello"
@@ -30,7 +30,7 @@ class Line:
         self._read: list[bytes] = []
 
     async def write(self, *bodies: bytes) -> None:
-        await self.near.send_all(b"".join(map(frame, bodies)))
+        await self.near.send_all(b"".join(map(encode_frame, bodies)))
 
     async def read(self, count: int) -> list[bytes]:
         while len(self._read) < count:
@@ -58,7 +58,7 @@ def test_frames_arrive_in_their_order_however_the_bytes_are_cut() -> None:
     line = Line()
 
     async def body() -> None:
-        for byte in b"".join(map(frame, [HELLO, *numbered(20)])):
+        for byte in b"".join(map(encode_frame, [HELLO, *numbered(20)])):
             await line.near.send_all(bytes([byte]))
         assert await line.read(21) == [HELLO, *numbered(20)]
         assert (line.link.passed, line.link.dropped) == (21, 0)

@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from shardkv import Client
-from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
+from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
-from shardkv.tools.testkit.harness.watchdog import kill_peers, peers_in
+from shardkv.tools.testkit.harness.watchdog import find_peer_processes, kill_peers
 from tests.support.inner_pytest import failure_reports, run_test_file
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
@@ -47,7 +47,7 @@ class Service:
 @pytest.mark.parametrize("method", ["plain", "decorated"])
 def test_dropped_and_kept_calls_are_reported_under_any_warning_filter(action, method):
     reported = []
-    awaits = ForgottenAwaits(reported.append)
+    awaits = MissingAwaitDetector(reported.append)
     call = getattr(awaits.watch(Service()), method)
     with warnings.catch_warnings(action=action), awaits.watching():
         line, dropped, _kept = inspect.currentframe().f_lineno, call(), call()
@@ -140,7 +140,7 @@ async def test_it(shardkv_both):
 def folder(tmp_path):
     """Name the cluster's directory under `--basetemp=temp`, and end what a failing test leaves there."""
     yield (folder := tmp_path / "temp/real-cluster-0")
-    kill_peers(peers_in(folder))
+    kill_peers(find_peer_processes(folder))
 
 
 @pytest.mark.slow
@@ -151,7 +151,7 @@ def test_a_timeout_ends_the_peers_and_its_report_shows_them(tmp_path, folder):
         tmp_path, HEAD + TIMEOUT, "-k", "[real", "-Wdefault", "--tb=native", "--basetemp=temp", others=True
     )
     assert "did not start" not in said and re.search(r"server-1-0: .*, term \d", said), said
-    assert [peer.is_running() for peer in peers_in(folder)] == [False, False]
+    assert [peer.is_running() for peer in find_peer_processes(folder)] == [False, False]
 
 
 KILLED = """
@@ -167,7 +167,7 @@ async def test_it(shardkv_both):
 def test_running_and_paused_peers_end_when_pytest_is_killed(tmp_path, folder):
     said = run_test_file(tmp_path, HEAD + KILLED, "-k", "[real", "--basetemp=temp", others=True)
     assert "passed" not in said and "failed" not in said, said
-    assert [trio.run(peer.wait_ended, 30) for peer in peers_in(folder)] == [True, True]
+    assert [trio.run(peer.wait_ended, 30) for peer in find_peer_processes(folder)] == [True, True]
 
 
 @pytest.mark.slow
@@ -176,4 +176,4 @@ def test_running_and_paused_peers_end_when_pytest_is_killed(tmp_path, folder):
 def test_a_script_can_leave_its_cluster_running(folder, start):
     script = f"import os, sys, pathlib, shardkv.testing as t; c = t.ProcessCluster(pathlib.Path(sys.argv[1]), **{ONE})"
     subprocess.run([sys.executable, "-c", f"{script}; {start}", folder], check=True)
-    assert [trio.run(peer.wait_ended, 0.5) for peer in peers_in(folder)] == [False, False]
+    assert [trio.run(peer.wait_ended, 0.5) for peer in find_peer_processes(folder)] == [False, False]

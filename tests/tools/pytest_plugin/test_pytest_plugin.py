@@ -17,7 +17,7 @@ import trio
 
 import shardkv.testing
 from shardkv.errors import Unavailable
-from shardkv.failures import REQUEST_FAILED_PREFIX
+from shardkv.failures import REQUEST_BUG_LOG_PREFIX
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.testing import (
     DiskConditions,
@@ -109,8 +109,8 @@ def test_a_request_that_a_bug_has_failed_fails_the_test_of_its_cluster(
     fixture = fixtures.shardkv_cluster.__wrapped__(Mock(config=pytestconfig), tmp_path)  # type: ignore[attr-defined]
     with next(fixture)(ctrl_peers=1, groups=1, replicas=1) as cluster:
         log = cluster._local.process("server-1-0").log_file
-    log.write_text(json.dumps({"event": "trouble", "text": f"{REQUEST_FAILED_PREFIX} (method 1)"}))
-    with pytest.raises(pytest.fail.Exception, match=f"^server-1-0: {REQUEST_FAILED_PREFIX}"):
+    log.write_text(json.dumps({"event": "trouble", "text": f"{REQUEST_BUG_LOG_PREFIX} (method 1)"}))
+    with pytest.raises(pytest.fail.Exception, match=f"^server-1-0: {REQUEST_BUG_LOG_PREFIX}"):
         next(fixture)
     log.unlink()
 

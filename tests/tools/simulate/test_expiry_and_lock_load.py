@@ -13,8 +13,8 @@ from shardkv.tools.simulate.phases.expiry_and_lock_load import (
     LOAD_SCENARIOS,
     MASS_EXPIRY_SCENARIO,
     LoadBroken,
-    choose_loads,
-    run_load,
+    choose_load_scenarios,
+    run_load_scenario,
 )
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.methods import METHODS
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
 def play(what: str, seeds: int) -> None:
     for seed in range(seeds):
-        simulate(partial(run_load, what=what, hosts=count(1)), seed=seed, limit_s=60)
+        simulate(partial(run_load_scenario, what=what, hosts=count(1)), seed=seed, limit_s=60)
 
 
 def fails(what: str, text: str) -> None:
@@ -35,7 +35,7 @@ def fails(what: str, text: str) -> None:
 
 @pytest.mark.parametrize("what", LOAD_SCENARIOS)
 def test_seeds_draw_each_load_and_it_passes(what: str) -> None:
-    assert sum(what in choose_loads(draw_parameters(seed)) for seed in range(200)) >= 5
+    assert sum(what in choose_load_scenarios(draw_parameters(seed)) for seed in range(200)) >= 5
     play(what, 3)
 
 

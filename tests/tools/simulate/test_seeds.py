@@ -26,7 +26,7 @@ from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord
 from shardkv.tools.cli.main import cli
-from shardkv.tools.simulate.campaign import campaign, trace_hash_from_subprocess
+from shardkv.tools.simulate.campaign import run_campaign, trace_hash_from_subprocess
 from shardkv.tools.simulate.faults import FAULTS, draw_faults
 from shardkv.tools.simulate.ledger import Ledger, LedgerBroken
 from shardkv.tools.simulate.nemesis import SimFault, describe_cuts
@@ -158,7 +158,7 @@ def test_another_kind_of_fault_changes_nothing_in_worlds_that_do_not_have_it(mon
 @pytest.mark.slow
 def test_a_campaign_adds_up_and_compares() -> None:
     told: list[SeedOutcome] = []
-    report = campaign(iter(QUICK), jobs=2, compare_every=2, on_outcome=told.append)
+    report = run_campaign(iter(QUICK), jobs=2, compare_every=2, on_outcome=told.append)
     assert (report.seeds, report.passed, report.compared, report.differing) == (2, 2, 1, [])
     assert report.operations == sum(outcome.operations for outcome in told) > 2 * FAULT_PHASE_MIN_OPERATIONS
     assert report.marks["client: put ok"] == sum(outcome.marks["client: put ok"] for outcome in told)
@@ -167,7 +167,7 @@ def test_a_campaign_adds_up_and_compares() -> None:
 @pytest.mark.slow
 def test_a_campaign_takes_any_executor_and_leaves_it_open() -> None:
     with ThreadPoolExecutor(1) as executor:  # a thread: as in a worker of Dask
-        report = campaign(iter(QUICK[:1]), executor=executor, compare_every=0)
+        report = run_campaign(iter(QUICK[:1]), executor=executor, compare_every=0)
         assert (report.passed, report.compared, report.differing) == (1, 0, [])
         assert executor.submit(int).result() == 0
 
@@ -181,7 +181,7 @@ def test_seeds_play_the_same_on_two_workers_of_dask() -> None:
         n_workers=2, threads_per_worker=1, dashboard_address=None, host="127.0.0.1"
     ) as machines:
         with distributed.Client(machines) as client, client.get_executor(pure=False) as executor:
-            campaign(iter(range(4)), jobs=2, executor=executor, compare_every=0, on_outcome=told.append)
+            run_campaign(iter(range(4)), jobs=2, executor=executor, compare_every=0, on_outcome=told.append)
             pids = set(client.run(os.getpid).values())
     assert len(pids) == 2 and os.getpid() not in pids
     assert {outcome.seed: outcome.trace for outcome in told} == {seed: run_seed(seed).trace for seed in range(4)}
@@ -193,12 +193,12 @@ def test_a_campaign_compares_its_first_seed_and_then_every_nth(monkeypatch, comp
     monkeypatch.setattr(f"{module}.run_seed", lambda seed, invariants: SeedOutcome(seed))
     monkeypatch.setattr(f"{module}.trace_hash_from_subprocess", lambda seed, hash_seed: "another trace")
     with ThreadPoolExecutor(1) as executor:
-        report = campaign(iter(range(5)), executor=executor, compare_every=compare_every)
+        report = run_campaign(iter(range(5)), executor=executor, compare_every=compare_every)
     assert report.compared == len(report.differing) == compared
 
 
 def test_an_endless_campaign_stops_at_its_time() -> None:
-    assert campaign(itertools.count(0), until=0.0).seeds == 0
+    assert run_campaign(itertools.count(0), until=0.0).seeds == 0
 
 
 # --- what it would notice --------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.cli.common import print_json
 from shardkv.tools.cli.inspect.commands import print_rows
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, warn
-from shardkv.tools.common.json_rows import text_fields
+from shardkv.tools.common.json_rows import text_or_base64_field
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.point_in_time.backup_diff import KeyChange, KeyChangeKind, compare_backups
 from shardkv.tools.inspect.point_in_time.cluster_state import KeyAt, cluster_at
@@ -98,7 +98,14 @@ def diff_backups(first: Path, second: Path, as_json: bool) -> int:
 def _show_change(found: KeyChange, as_json: bool) -> None:
     key, change, old, new = found
     if as_json:
-        print_json({**text_fields("key", key), "change": change, "before": _value_json(old), "after": _value_json(new)})
+        print_json(
+            {
+                **text_or_base64_field("key", key),
+                "change": change,
+                "before": _value_json(old),
+                "after": _value_json(new),
+            }
+        )
     else:
         sides = " -> ".join(_value_text(row) for row in (old, new) if row)
         click.echo(f"{change:<8} {quote_bytes(key, len(key))}  {sides}")
@@ -107,7 +114,7 @@ def _show_change(found: KeyChange, as_json: bool) -> None:
 def _value_json(row: KeyAt | None) -> Row | None:
     if row is None:
         return None
-    return {**text_fields("value", row.value), "version": row.version, "expires_ms": row.expires_ms or None}
+    return {**text_or_base64_field("value", row.value), "version": row.version, "expires_ms": row.expires_ms or None}
 
 
 def _value_text(row: KeyAt) -> str:

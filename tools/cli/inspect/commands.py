@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.errors import Unavailable
-from shardkv.tools.cli.common import LazyGroup, print_json, resolve_addresses_and_token, with_cluster
+from shardkv.tools.cli.common import LazyGroup, print_json, resolve_addresses_and_token, run_with_cluster
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -147,7 +147,7 @@ def print_rows(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -
             click.echo(text(row))
 
 
-def key_hex(key: str, in_hex: bool) -> str:
+def key_argument_to_hex(key: str, in_hex: bool) -> str:
     """Return the command-line argument `key` as a hex string. `in_hex` means that the user gave it in hex. Raises
     `UsageError` if it is invalid or too long."""
     from shardkv.wire.limits import MAX_KEY_BYTES
@@ -179,7 +179,9 @@ def dirs_and_connect_arguments(command: Callable[..., None]) -> Callable[..., No
         if not directories and connect is None:
             raise click.UsageError("Missing argument 'DIR...': directories or addresses of peers, or --connect")
         running, complete = (
-            ([], True) if connect is None else with_cluster(resolve_addresses_and_token(None, connect), _peer_addresses)
+            ([], True)
+            if connect is None
+            else run_with_cluster(resolve_addresses_and_token(None, connect), _peer_addresses)
         )
         try:
             command(directories=[*directories, *running], **rest)
@@ -243,7 +245,7 @@ def write_html_page(file: Path, html: str) -> None:
 
 
 @contextmanager
-def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
+def open_progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
     """Yield a callback `(done, total)` that updates a progress bar labelled `what`. The bar is shown only if standard
     error is a terminal. Print nothing inside the block."""
     if not sys.stderr.isatty():

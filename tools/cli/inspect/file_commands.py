@@ -21,7 +21,7 @@ def _check_path_unused(context: click.Context, parameter: click.Parameter, value
     return value
 
 
-def _refuse_address(directory: Path) -> None:
+def _refuse_address_as_directory(directory: Path) -> None:
     if is_address(directory):
         fail(f"{directory} is an address, but this command needs the peer's directory", EXIT_UNREACHABLE)
 
@@ -45,7 +45,7 @@ def export(directory: Path, file: Path, as_json: bool) -> None:
     def text(found: Row) -> str:
         return f"{file}: {found['records']} records of {found['tables']} tables, {found['bytes']} bytes"
 
-    _refuse_address(directory)
+    _refuse_address_as_directory(directory)
     print_rows(ask("export", directory, file), as_json, text)
 
 
@@ -98,7 +98,7 @@ def copy(directory: Path, new: Path, as_json: bool) -> None:
     Example: shardkv inspect copy shardkv-data/server-1-0 copies/server-1-0
     --json: one object: directory records.
     """
-    _refuse_address(directory)
+    _refuse_address_as_directory(directory)
     print_rows(ask("copy", directory, new), as_json, _format_verified)
 
 
@@ -130,5 +130,5 @@ def repair(directory: Path, new: Path, unsafe: bool, as_json: bool) -> None:
             lines.append(f"  the peer does not vote until it has the entries up to {found['recover_to']} (term, index)")
         return "\n".join(lines)
 
-    _refuse_address(directory)
+    _refuse_address_as_directory(directory)
     print_rows(ask("repair", directory, new, unsafe=unsafe), as_json, text)

@@ -19,8 +19,8 @@ from shardkv.tools.cli.inspect.commands import (
     REDACT_VALUES_OPTION,
     dirs_and_connect_arguments,
     expand_to_peers,
+    open_progress_bar,
     print_rows,
-    progress_bar,
     write_html_page,
 )
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
@@ -112,7 +112,7 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
     done.fatal = done.fatal or bool(faults)
     there = {log.head.peer for log in history.traces.values()}
     done.not_compared = [peer_name(group.gid, peer) for peer in sorted(group.voters) if peer not in there]
-    print_rows([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_line)
+    print_rows([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_log_range_line)
     print_rows([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_diff_summary_lines(done, history)))
     sys.exit(max(worst, EXIT_NEGATIVE if done.fatal or done.copies else 0))
 
@@ -180,7 +180,7 @@ _MAJORITY_COMMIT_PHRASES = {
 }
 
 
-def _merged_line(found: Row) -> str:
+def _merged_log_range_line(found: Row) -> str:
     by = ", ".join(found["by"]) or "no peer"
     text = {
         "committed": f"committed, as stored by {by}",
@@ -288,10 +288,10 @@ def _config_lines(config: Configuration) -> Iterator[str]:
         names = [f"group {gid}" if gid else "no group" for gid in (source, target)]
         yield f"  {names[0]} -> {names[1]}: shards {format_ranges(s.shard for s in steps)}"
         for step in steps:
-            yield f"    shard {step.shard}: {_step_text(step, config)}"
+            yield f"    shard {step.shard}: {_shard_move_text(step, config)}"
 
 
-def _step_text(step: ShardMove, config: Configuration) -> str:
+def _shard_move_text(step: ShardMove, config: Configuration) -> str:
     marks = [
         ("posted", config.posted_ms),
         ("frozen", step.freeze_ms),
@@ -370,7 +370,7 @@ def timeline(
         from shardkv.tools.inspect.report.verdict_page import verdict_page
         from shardkv.tools.inspect.verdict.run_checks import judge
 
-        with progress_bar("checking, then the page") as progress:
+        with open_progress_bar("checking, then the page") as progress:
             verdict = judge(directories, progress)
             write_html_page(html_file, verdict_page(verdict, traces, progress, redact=redact_values).html())
         click.echo(

@@ -12,14 +12,20 @@ import click
 
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, HEX_OPTION, key_hex, print_rows, progress_bar
+from shardkv.tools.cli.inspect.commands import (
+    DIRECTORY_ARGUMENT,
+    HEX_OPTION,
+    key_argument_to_hex,
+    open_progress_bar,
+    print_rows,
+)
 from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION, START_FROM_EXPORT_OPTION, key_line
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery
-from shardkv.tools.inspect.history.mass_writes import MassWrite, mass_runs_of_key
-from shardkv.tools.inspect.history.write_run_names import SHARED_RUN_WARNING, RunName, key_argument, undo_command
+from shardkv.tools.inspect.history.mass_writes import MassWrite, mass_writes_affecting_key
+from shardkv.tools.inspect.history.write_run_names import MULTI_CLIENT_RUN_WARNING, RunName, key_argument, undo_command
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.text import time_parser
@@ -39,7 +45,7 @@ from shardkv.wire.limits import is_shared_client
 if TYPE_CHECKING:
     from shardkv.tools.inspect.history.related_runs import RunsAroundKey
 
-SAVE_TO_FILE_SUFFIX = " > before.part && mv before.part before.jsonl"
+SAVE_OUTPUT_SHELL_SUFFIX = " > before.part && mv before.part before.jsonl"
 """The shell suffix that redirects a command's output to before.jsonl through a temporary file. A rerun fails once the
 history has expired, and must not destroy the saved file."""
 
@@ -118,7 +124,7 @@ def history(
         fail("give a KEY or --prefix, not both", EXIT_USAGE)
     if key is not None and (since, until, gid) != (None, None, None):
         fail("--since, --until and --group select runs: leave out the KEY, or use `inspect log --key`", EXIT_USAGE)
-    wanted = bytes.fromhex(key_hex((prefix or "") if key is None else key, in_hex))
+    wanted = bytes.fromhex(key_argument_to_hex((prefix or "") if key is None else key, in_hex))
     if key is None:
         damaged = _show_recent_writes(
             directory, wanted, _parse_run_filter(directory, since, until, gid), shards, in_hex, as_json
@@ -173,7 +179,7 @@ def _show_recent_writes(
     from shardkv.tools.inspect.history.recent_writes import caveats_of_run_list, list_recent_writes
 
     disks = AvailableDisks(discover_peers([directory]))
-    with progress_bar("replaying") as progress:
+    with open_progress_bar("replaying") as progress:
         found = list_recent_writes(directory, prefix, shards, progress, disks=disks)
     if selection.gid not in (None, *found.complete_after) and not found.damaged:
         fail(f"there is no peer of group {selection.gid} here", EXIT_USAGE)
@@ -190,7 +196,8 @@ def _show_recent_writes(
         print_rows([{"complete": complete, "limits": found.limits, "damaged": found.damaged}], as_json, str)
         return found.damaged
     click.echo(
-        f"-- {pluralize(len(found.runs), 'run')} of writes to {_keys_text(prefix, in_hex)}, oldest first; times are UTC"
+        f"-- {pluralize(len(found.runs), 'run')} of writes to {_describe_keys_with_prefix(prefix, in_hex)}, "
+        "oldest first; times are UTC"
     )
     for run in found.runs:
         click.echo(
@@ -233,7 +240,7 @@ def _undo_fields(run: WriteRun, directory: Path, prefix: bytes = b"") -> Row:
     return {"run": str(RunName.of(run)), "undo": undo_command(run, directory, prefix)}
 
 
-def _format_change(verb: str, count: int, *, of_one_key: bool) -> str:
+def _format_write_count(verb: str, count: int, *, of_one_key: bool) -> str:
     if count == 1:
         return f"{verb} 1 key"
     if of_one_key:
@@ -242,19 +249,19 @@ def _format_change(verb: str, count: int, *, of_one_key: bool) -> str:
     return f"{verb} {count:,} {'values' if verb == 'overwrote' else 'keys'}"
 
 
-def _format_changes(runs: Sequence[WriteRun]) -> str:
+def _format_write_counts(runs: Sequence[WriteRun]) -> str:
     counts = {
         "removed": sum(run.removed for run in runs),
         "overwrote": sum(run.overwritten for run in runs),
         "created": sum(run.created for run in runs),
     }
     of_one_key = min(run.lowest for run in runs) == max(run.highest for run in runs)
-    return ", ".join(_format_change(verb, count, of_one_key=of_one_key) for verb, count in counts.items() if count)
+    return ", ".join(_format_write_count(verb, count, of_one_key=of_one_key) for verb, count in counts.items() if count)
 
 
 def write_run_heading_lines(run: WriteRun, in_hex: bool, mark: str = "") -> Iterator[str]:
     """Yield the lines that say what a run did, when, and by whom."""
-    did = _format_changes([run])
+    did = _format_write_counts([run])
     ends = (format_key(bytes.fromhex(end), in_hex) for end in dict.fromkeys((run.lowest, run.highest)))
     took = f", until {format_time(run.last_ms)[11:]} ({format_duration(run.last_ms - run.first_ms)})" * (
         run.last_ms > run.first_ms
@@ -268,7 +275,7 @@ def write_run_heading_lines(run: WriteRun, in_hex: bool, mark: str = "") -> Iter
 
 def _shared_client_warning_lines(run: WriteRun) -> Iterator[str]:
     if run.is_shared:
-        advice = SHARED_RUN_WARNING if run.destroyed else "the log cannot tell them apart"
+        advice = MULTI_CLIENT_RUN_WARNING if run.destroyed else "the log cannot tell them apart"
         yield f"    it may be the work of several programs: {advice}"
 
 
@@ -278,7 +285,7 @@ def describe_related_runs(parts: Sequence[WriteRun]) -> str:
     who = "The same token" if any(is_shared_client(run.client) for run in parts) else "The same client"
     first_ms, last_ms = min(run.first_ms for run in parts), max(run.last_ms for run in parts)
     return (
-        f"{who} also {_format_changes(parts)} in "
+        f"{who} also {_format_write_counts(parts)} in "
         f"{pluralize(len(parts), 'neighbouring run')}, from {format_time(first_ms)} to {format_time(last_ms)[11:]}. "
         "If that was a mistake too, this saves the old values of all parts:"
     )
@@ -294,7 +301,7 @@ def _undo_lines(run: WriteRun, undo: str | None) -> list[str]:
 
 
 def _whole_prefix_revert_intro(prefix: bytes, in_hex: bool) -> str:
-    keys = f"ALL {_keys_text(prefix, in_hex)}" if prefix else "the whole store"
+    keys = f"ALL {_describe_keys_with_prefix(prefix, in_hex)}" if prefix else "the whole store"
     return f"To revert everybody's later writes too, this saves {keys} from before it:"
 
 
@@ -314,7 +321,7 @@ def format_key(key: bytes, in_hex: bool, longest: int = 64) -> str:
     return key.hex() if in_hex else quote_bytes(key, longest)
 
 
-def _keys_text(prefix: bytes, in_hex: bool) -> str:
+def _describe_keys_with_prefix(prefix: bytes, in_hex: bool) -> str:
     return f"keys that begin with {format_key(prefix, in_hex)}" if prefix else "all keys"
 
 
@@ -333,7 +340,7 @@ def _save_keys_command(run: WriteRun, directory: Path, prefix: bytes = b"") -> s
     key, in_hex = key_argument(run.prefix)
     return (
         command("shardkv inspect get", directory, key, at=format_iso_time(run.first_ms - 1), hex=in_hex, json=True)
-        + SAVE_TO_FILE_SUFFIX
+        + SAVE_OUTPUT_SHELL_SUFFIX
     )
 
 
@@ -342,7 +349,7 @@ def _scan_before_run_command(run: WriteRun, directory: Path, prefix: bytes) -> s
     before = format_iso_time(run.first_ms - 1)
     return (
         command("shardkv inspect scan", directory, at=before, prefix=text or None, hex=in_hex, json=True)
-        + SAVE_TO_FILE_SUFFIX
+        + SAVE_OUTPUT_SHELL_SUFFIX
     )
 
 
@@ -356,13 +363,13 @@ def _show_key_history(directory: Path, query: KeyQuery, as_json: bool) -> bool:
     from shardkv.tools.inspect.history.key_in_cluster import key_history  # which takes long to load
     from shardkv.tools.inspect.history.related_runs import runs_around_key
 
-    with progress_bar("replaying") as progress:
+    with open_progress_bar("replaying") as progress:
         found = key_history(directory, query, progress)
     if unread := discover_peers([directory]).beside:
         warn(f"not read: {', '.join(map(str, unread))}. Ask each one separately")
     if as_json:
         *rows, end = found.rows()
-        mass = mass_runs_of_key(found.writes.runs if found.writes else ())
+        mass = mass_writes_affecting_key(found.writes.runs if found.writes else ())
         end["mass_writes"] = [
             asdict(MassWrite.of(run))
             | _undo_fields(run, directory)

@@ -13,12 +13,12 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import print_json
-from shardkv.tools.cli.inspect.commands import expand_to_peers, progress_bar
+from shardkv.tools.cli.inspect.commands import expand_to_peers, open_progress_bar
 from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, doubts_of_peer, format_doubts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.merged_log import ClusterLog
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, read_log_text_blocks
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
 from shardkv.tools.inspect.history.log_stats import LogStats
 from shardkv.tools.inspect.report.stats_text import stats_lines
@@ -28,7 +28,7 @@ from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, forma
 def show_stats(directory: Path, gid: int | None, wanted: Row, *, as_json: bool) -> int:
     """Print the summary of the entries that `inspect log` lists with the options `wanted`. Return the exit code."""
     stats = LogStats(bytes.fromhex(wanted["prefix"] or ""))
-    with progress_bar("entries"):
+    with open_progress_bar("entries"):
         if discover_peers([directory]).folders:
             code, limits = _add_cluster_entries_to_stats(stats, directory, gid, wanted)
         else:
@@ -71,7 +71,7 @@ def _add_peer_entries_to_stats(stats: LogStats, peer: PeerWithSiblings, wanted: 
     reach, limits = peer.log_range_options(wanted["first"])
     limits += unknown_author_warning(wanted["by"], peer.token_names)
     try:
-        for entry in _entries(peer, wanted | reach | peer.query_options(wanted["shards"])):
+        for entry in _read_entries_with_sizes(peer, wanted | reach | peer.query_options(wanted["shards"])):
             stats.add(entry)
     except Unreadable as error:
         if error.exit_code == EXIT_UNREACHABLE:
@@ -80,9 +80,9 @@ def _add_peer_entries_to_stats(stats: LogStats, peer: PeerWithSiblings, wanted: 
     return 0, limits + format_doubts(doubts_of_peer(peer, wanted["last"]))
 
 
-def _entries(peer: PeerWithSiblings, wanted: Row) -> Iterator[Row]:
+def _read_entries_with_sizes(peer: PeerWithSiblings, wanted: Row) -> Iterator[Row]:
     gid = peer.summary.gid if peer.summary else None
-    for block in log_lines(peer.place, "sizes", **wanted, authors=True, names=peer.token_names):
+    for block in read_log_text_blocks(peer.place, "sizes", **wanted, authors=True, names=peer.token_names):
         for entry in map(json.loads, block["text"].splitlines()):
             if "sizes" not in entry:
                 raise Unreadable(

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import json_option, print_json
-from shardkv.tools.cli.inspect.commands import progress_bar
+from shardkv.tools.cli.inspect.commands import open_progress_bar
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
 from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, lost_writes
 from shardkv.tools.inspect.text.formatting import (
@@ -42,7 +42,7 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
     deleted) expires_ms author time_ms written_since (yes no unknown) current_value current_version shard gid peers; last:
     count limits [text]. Programs give --hex: without it, binary data looks like text that begins with 0x.
     """
-    with progress_bar("replaying") as progress:
+    with open_progress_bar("replaying") as progress:
         losses = lost_writes(directories, progress)
     if as_json:
         for is_lost, writes in ((True, losses.writes), (False, losses.kept)):

@@ -24,16 +24,16 @@ from shardkv.tools.cli.inspect.commands import (
     SHARD_OPTION,
     dirs_and_connect_arguments,
     expand_to_peers,
-    key_hex,
+    key_argument_to_hex,
+    open_progress_bar,
     peer_caveats,
-    progress_bar,
 )
 from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION, LogIndexType, parse_session_label
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.cli.legacy import LEGACY_ALIAS_OF_FROM_OPTION, translate_old_log_options
 from shardkv.tools.common.failure import EXIT_NEGATIVE, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
-from shardkv.tools.inspect.cluster.reader_client import ask, is_address, log_lines, peer_info, read_each
+from shardkv.tools.inspect.cluster.reader_client import ask, is_address, peer_info, read_each, read_log_text_blocks
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
 from shardkv.tools.inspect.messages.configs import shard_config_from_peer_info
 from shardkv.tools.inspect.text import time_parser
@@ -306,7 +306,7 @@ def log(
         limits = _print_peer_log(PeerWithSiblings(directory), listing_form, wanted, counts)
 
     if count:
-        _show_counts(counts, form)
+        _print_entry_kind_counts(counts, form)
     elif not counts and not exit_code:  # with an exit code, `_print_cluster_log` has said what is wrong
         # The entry may be in a part that was not read (`limits`), or on a disk that is empty or missing (`lost`).
         warn("nothing was found, but not everything is known" if limits or scope.lost else "the log has no such entry")
@@ -320,7 +320,7 @@ def log(
     sys.exit(exit_code)
 
 
-def _show_counts(counts: Counter[str], form: str) -> None:
+def _print_entry_kind_counts(counts: Counter[str], form: str) -> None:
     """Print the number of entries of each kind."""
     if form in ("json", "jsonl"):
         print_json(counts)
@@ -357,7 +357,7 @@ def _options_to_log_filter(options: Row, directory: Path) -> Row:
     found |= found.pop("session")
     for name in ("since", "until"):
         found[f"{name}_ms"] = resolve_time_option(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
-    keys = {name: key_hex(found[name], found["in_hex"]) for name in ("key", "prefix") if found[name]}
+    keys = {name: key_argument_to_hex(found[name], found["in_hex"]) for name in ("key", "prefix") if found[name]}
     # An empty prefix sets no condition.
     return found | {"prefix": None} | keys
 
@@ -371,10 +371,10 @@ def _print_peer_log(peer: PeerWithSiblings, form: str, wanted: Row, counts: Coun
         wanted |= {"authors": True, "names": peer.token_names}
         limits += unknown_author_warning(wanted["by"], peer.token_names)
     shown = sys.stdout.isatty() and form != "count"  # then a bar would be in the way
-    with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
-        blocks = _count_entry_kinds_in_blocks(log_lines(peer.place, form, **wanted), counts, progress)
+    with nullcontext(lambda done, total: None) if shown else open_progress_bar("entries") as progress:
+        blocks = _count_entry_kinds_in_blocks(read_log_text_blocks(peer.place, form, **wanted), counts, progress)
         terminal_filter = TerminalLineFormatter(whole=wanted["in_hex"] or wanted["raw"])
-        _write_blocks(
+        _print_log_text_blocks(
             _table_lines(blocks, peer, terminal_filter) if form == "table" else (block["text"] for block in blocks),
             form,
         )
@@ -405,7 +405,7 @@ def _print_entries_saved_by_repair(file: Path, form: str, wanted: Row, counts: C
             if form != "count":
                 yield terminal_filter.text(row["text"]) if form == "table" else row["text"]
 
-    _write_blocks(lines(), form)
+    _print_log_text_blocks(lines(), form)
 
 
 def _print_cluster_log(
@@ -435,7 +435,7 @@ def _print_cluster_log(
             counts[row["kind"]] += 1
             yield terminal_filter.text(row["line"]) if form == "table" else row["line"]
 
-    _write_blocks(lines(), form)
+    _print_log_text_blocks(lines(), form)
     whole.limits += format_doubts(disks.log_doubts(gid, wanted))
     for limit in whole.limits:
         # A remark on standard output would break the forms that programs read.
@@ -480,7 +480,7 @@ def _table_lines(
             )
 
 
-def _write_blocks(blocks: Iterable[str], form: str) -> None:
+def _print_log_text_blocks(blocks: Iterable[str], form: str) -> None:
     """Write the text `blocks` to standard output. If `form` is "json", their lines form one JSON array, which is closed
     even if reading the log fails."""
     written = False

@@ -35,13 +35,14 @@ def _open_cluster_at(paths: Sequence[Path], at: str | None, keys: KeyRange, shar
         sys.exit(EXIT_UNREACHABLE)
 
 
-def _format_data(data: bytes, in_hex: bool, longest: int | None = None) -> str:
+def _format_key_or_value(data: bytes, in_hex: bool, longest: int | None = None) -> str:
     return data.hex() if in_hex else quote_bytes(data, longest or len(data))
 
 
 def _describe_key(row: KeyAt, in_hex: bool) -> str:
     expiry = f", expires at {format_iso_time(row.expires_ms)}" if row.expires_ms else ""
-    return f"{_format_data(row.key, in_hex)}  shard {row.shard}, version {row.version}, {len(row.value)} bytes{expiry}"
+    key = _format_key_or_value(row.key, in_hex)
+    return f"{key}  shard {row.shard}, version {row.version}, {len(row.value)} bytes{expiry}"
 
 
 def _key_json(row: KeyAt) -> str:
@@ -54,12 +55,12 @@ def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None
     with _open_cluster_at(paths, at, KeyRange(key, key + b"\0"), shards) as found:
         row, when = next(found.rows(), None), f"as of {format_iso_time(found.header.began_ms)}"
         if row is None:
-            warn(f"{_format_data(key, in_hex)}: no such key {when}")
+            warn(f"{_format_key_or_value(key, in_hex)}: no such key {when}")
         else:
             click.echo(
                 _key_json(row)
                 if as_json
-                else f"{when}\n{_describe_key(row, in_hex)}\n{_format_data(row.value, in_hex)}"
+                else f"{when}\n{_describe_key(row, in_hex)}\n{_format_key_or_value(row.value, in_hex)}"
             )
     if row is None:
         sys.exit(EXIT_NEGATIVE)
@@ -91,7 +92,11 @@ def scan_at(
     with _open_cluster_at(paths, at, keys, shards) as found:
         rows, count = found.rows(), 0
         for row in islice(rows, limit and min(limit, sys.maxsize)):
-            line = _key_json(row) if as_json else f"{_describe_key(row, in_hex)}  {_format_data(row.value, in_hex, 64)}"
+            line = (
+                _key_json(row)
+                if as_json
+                else f"{_describe_key(row, in_hex)}  {_format_key_or_value(row.value, in_hex, 64)}"
+            )
             sys.stdout.write(line + "\n")
             count += 1
         if not as_json:

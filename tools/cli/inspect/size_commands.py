@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 import click
 
 from shardkv.tools.cli.common import print_json
-from shardkv.tools.common.json_rows import text_fields
+from shardkv.tools.common.json_rows import text_or_base64_field
 from shardkv.tools.inspect.point_in_time.prefix_sizes import prefix_sizes
 from shardkv.tools.inspect.text.formatting import Row, quote_bytes
 
@@ -44,7 +44,7 @@ def show_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int, in_
     if as_json:
         for part in found.largest:
             amounts = {"followed_by": part.followed_by, "keys": part.keys, "bytes": part.size}
-            print_json({**text_fields("prefix", part.prefix), **amounts})
+            print_json({**text_or_base64_field("prefix", part.prefix), **amounts})
         print_json({"total_keys": found.keys, "total_bytes": found.size})
         return
 

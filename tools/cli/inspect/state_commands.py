@@ -14,14 +14,14 @@ from typing import Any
 import click
 
 from shardkv.config import MAX_SHARDS
-from shardkv.places import PEER_PREFIX, peer_directories, peer_directory_to_suggest
+from shardkv.places import PEER_NAME_PREFIX, peer_directories, peer_directory_to_suggest
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import (
     DIRECTORY_ARGUMENT,
     HEX_OPTION,
     LIMIT_OPTION,
     SHARD_OPTION,
-    key_hex,
+    key_argument_to_hex,
     peer_caveats,
     print_rows,
 )
@@ -141,7 +141,7 @@ def _shorten(value: Any) -> str:
 # --- get and scan ----------------------------------------------------------------------------------------------------
 
 
-def _peers_in(path: Path) -> list[Path]:
+def _peer_dirs_in(path: Path) -> list[Path]:
     """Return the peer directories in `path` if that is a cluster's directory, and otherwise []."""
     return peer_directories(path) if is_folder(path) and not is_folder(path / "state") else []
 
@@ -160,7 +160,7 @@ def _reads_cluster_or_backup(paths: tuple[Path, ...], at: str | None) -> bool:
         from shardkv.tools.backup.file import is_backup
 
         return is_backup(paths[0])
-    if peers := _peers_in(paths[0]):
+    if peers := _peer_dirs_in(paths[0]):
         way = f"add --at end or --at TIME, or give that of one peer, such as {peer_directory_to_suggest(peers)}"
         fail(f"{paths[0]} is the directory of a cluster: {way}", EXIT_UNREACHABLE)
     return False
@@ -195,9 +195,9 @@ def get(
     if _reads_cluster_or_backup(paths := (directory, *map(Path, others)), at):
         from shardkv.tools.cli.inspect.point_in_time_commands import get_at
 
-        get_at(paths, at, bytes.fromhex(key_hex(key, in_hex)), options["shards"], in_hex, as_json)
+        get_at(paths, at, bytes.fromhex(key_argument_to_hex(key, in_hex)), options["shards"], in_hex, as_json)
         return
-    answer = _query_state("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
+    answer = _query_state("get", directory, key=key_argument_to_hex(key, in_hex), in_hex=in_hex, **options)
     print_rows(answer, as_json, lambda row: f"{state_heading(row)}\n{key_line_with_value(row)}")
 
 
@@ -210,7 +210,7 @@ def key_line(row: Row) -> str:
     if row["gid"] is not None:
         where += f", given to group {row['gid']}"
     if not row["found"]:
-        if row.get("at") and row["peer"].startswith(f"{PEER_PREFIX}0-"):  # an embedded store has no position
+        if row.get("at") and row["peer"].startswith(f"{PEER_NAME_PREFIX}0-"):  # an embedded store has no position
             where = "this peer is a controller"
         return f"{row['key']}: no such key here ({where})"
     return f"{row['key']}: version {row['version']}, {row['bytes']} bytes{_format_expiry(row)} ({where})"
@@ -273,12 +273,12 @@ def scan(
     With --sizes, the largest first: prefix (or prefix_base64) followed_by (anything digit nothing) keys bytes; last:
     total_keys total_bytes.
     """
-    options |= {"prefix": key_hex(prefix, in_hex), "start": key_hex(start, in_hex)}
-    options["stop"] = None if stop is None else key_hex(stop, in_hex)
+    options |= {"prefix": key_argument_to_hex(prefix, in_hex), "start": key_argument_to_hex(start, in_hex)}
+    options["stop"] = None if stop is None else key_argument_to_hex(stop, in_hex)
     add_up = partial(
         show_sizes, prefix=bytes.fromhex(options["prefix"]), limit=options["limit"], in_hex=in_hex, as_json=as_json
     )
-    if sizes and at is None and (others or _peers_in(directory)):
+    if sizes and at is None and (others or _peer_dirs_in(directory)):
         at = END_KEYWORD
     if _reads_cluster_or_backup(paths := (directory, *others), at):
         from shardkv.tools.cli.inspect.point_in_time_commands import scan_at, show_value_sizes_at
@@ -298,7 +298,7 @@ def scan(
         _show_peer_value_sizes(directory, add_up, as_json, **options)
         return
     _print_rows_and_fail_if_damaged(
-        _query_state("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex)
+        _query_state("scan", directory, in_hex=in_hex, **options), as_json, lambda row: scan_result_line(row, in_hex)
     )
 
 
@@ -316,7 +316,7 @@ def _show_peer_value_sizes(
         fail(_skipped_records_text(wrong), EXIT_NEGATIVE)
 
 
-def row_line(row: Row, complete: bool) -> str:
+def scan_result_line(row: Row, complete: bool) -> str:
     """Return the text for one object of the result of `scan`: its heading, a row, or its closing count. With
     `complete`, values are not truncated."""
     if "at" in row:
@@ -433,8 +433,8 @@ def replay(
     stored_hash compared (nothing hash rows) findings [text] and, of a controller, config {num next json}; with --key: one
     as of `get`; with --scan: rows and the end, as of `scan`.
     """
-    options["key"] = None if key is None else key_hex(key, in_hex)
-    options["prefix"] = key_hex(prefix, in_hex) if scanned else None
+    options["key"] = None if key is None else key_argument_to_hex(key, in_hex)
+    options["prefix"] = key_argument_to_hex(prefix, in_hex) if scanned else None
     summary, *rows = _query_state("replay", directory, export=_optional_path_to_str(export), in_hex=in_hex, **options)
     _print_rows_and_fail_if_damaged(
         [with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex)
@@ -468,7 +468,7 @@ def _replay_text(row: Row, complete: bool) -> str:
         words = format_record(row["key"], row["value"])
         return f"{key_line(row)}\n{words}" if words else key_line_with_value(row)
     if "findings" not in row:
-        return row_line(row, complete)
+        return scan_result_line(row, complete)
     term, index = row["at"]
     sure = "" if row["committed"] else ", NOT KNOWN TO BE COMMITTED: it may never take effect"
     lines = [f"at index {index}, term {term}: {row['entries']} entries applied to {row['start']}{sure}"]

@@ -19,12 +19,12 @@ from shardkv.shell import command
 from shardkv.store.directory import sync_descriptor
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
-from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, key_hex, progress_bar
+from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, key_argument_to_hex, open_progress_bar
 from shardkv.tools.cli.inspect.history_commands import describe_related_runs, format_key, write_run_heading_lines
 from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail
-from shardkv.tools.common.json_rows import json_row, text_fields
+from shardkv.tools.common.json_rows import json_row, text_or_base64_field
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE, RunName, key_argument
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time, pluralize
@@ -109,12 +109,12 @@ def undo(
     until_ms = resolve_time_option("--until", until, [directory], bound=True)
     if until_ms is not None and since_ms > until_ms:
         fail("--since is after --until", EXIT_USAGE)
-    wanted = bytes.fromhex(key_hex(prefix, in_hex))
+    wanted = bytes.fromhex(key_argument_to_hex(prefix, in_hex))
     request = UndoRequest(
         names, wanted, since_ms, inf if until_ms is None else until_ms, wall_ms(), include_overwritten
     )
     with ExitStack() as stack:
-        with progress_bar("replaying") as progress:
+        with open_progress_bar("replaying") as progress:
             found = stack.enter_context(plan_undo(directory, request, shards, progress))
         if output is not None:
             _save_old_values(found, output)
@@ -178,7 +178,11 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
 
 def _json_rows(found: UndoPlan) -> Iterator[Row]:
     for key, outcome, _, other, _ in found.outcomes():
-        yield {**text_fields("key", key), "outcome": outcome, "run": str(RunName.of(other.run)) if other else None}
+        yield {
+            **text_or_base64_field("key", key),
+            "outcome": outcome,
+            "run": str(RunName.of(other.run)) if other else None,
+        }
     counts = {outcome: found.counts[outcome] for outcome in get_args(KeyUndoOutcome)}
     yield {
         **counts,
@@ -212,7 +216,7 @@ def _skipped_key_lines(found: UndoPlan, in_hex: bool, until_ms: float) -> Iterat
     unnamed = {outcome: Counter[RunName]() for outcome in lines}
     for key in found.outcomes() if lines else ():
         if key.outcome in lines and len(lines[key.outcome]) < MAX_KEYS_NAMED_PER_REASON:
-            lines[key.outcome].append(_key_line(key, in_hex, found, until_ms))
+            lines[key.outcome].append(_skipped_key_line(key, in_hex, found, until_ms))
         elif key.other:
             unnamed[key.outcome][RunName.of(key.other.run)] += 1
     for outcome, named in lines.items():
@@ -226,7 +230,7 @@ def _skipped_key_lines(found: UndoPlan, in_hex: bool, until_ms: float) -> Iterat
         )
 
 
-def _key_line(key: KeyUndo, in_hex: bool, found: UndoPlan, until_ms: float) -> str:
+def _skipped_key_line(key: KeyUndo, in_hex: bool, found: UndoPlan, until_ms: float) -> str:
     line = f"    {format_key(key.key, in_hex, len(key.key))}"
     if key.other:
         line += f"  by {key.other.run.by} in {RunName.of(key.other.run)}"

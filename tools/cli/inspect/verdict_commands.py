@@ -15,7 +15,7 @@ from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import (
     REDACT_VALUES_OPTION,
     dirs_and_connect_arguments,
-    progress_bar,
+    open_progress_bar,
     write_html_page,
 )
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure
@@ -57,19 +57,19 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     """
     if redact_values and html_file is None:
         raise click.UsageError("--redact-values needs --html")
-    with progress_bar("checking") as progress:
+    with open_progress_bar("checking") as progress:
         found = judge(directories, progress)
     report = further = unwritten = None
     if html_file is not None:
-        from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
+        from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
 
-        with progress_bar("the writes") as progress:
+        with open_progress_bar("the writes") as progress:
             progress(0, 1)
-            report = VerdictWithMassWrites(found, traces_of(found))
+            report = VerdictWithMassWrites(found, read_peer_traces(found))
         found = report.verdict
         # The page comes before the text, because a closed pipe, as with `| head`, ends the command.
         try:
-            with progress_bar("the page") as progress:
+            with open_progress_bar("the page") as progress:
                 progress(0, 1)
                 write_html_page(html_file, report.page(redact=redact_values).html())
         except Failure as failure:
@@ -161,7 +161,7 @@ def verify(directories: list[Path], as_json: bool) -> None:
     files = [path for path in directories if path.is_file()]
     reports = [_verify_file(file) for file in files]
     if others := [path for path in directories if path not in files]:
-        with progress_bar("checking") as progress:
+        with open_progress_bar("checking") as progress:
             rows, gaps = verify_places(others, progress)
         reports += rows
         for gap in gaps:

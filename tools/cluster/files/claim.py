@@ -10,10 +10,10 @@ from pathlib import Path
 from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME
 from shardkv.places import (
     CA_FILE,
-    LOCK_FILE,
+    CLUSTER_LOCK_FILE,
     LOGS_FOLDER,
     MANIFEST_FILE,
-    PEER_PATTERN,
+    PEER_NAME_GLOB,
     RUN_FOLDER,
     SECRET_FILE,
     TOKEN_FILE,
@@ -32,11 +32,11 @@ REPLACED_DATA_SUBFOLDER = "replaced"
 """The subfolder of a peer's directory that receives the old data if the directory itself cannot be renamed."""
 GITIGNORE_FILE = ".gitignore"
 CLUSTER_FILE_PATTERNS = (
-    *(GITIGNORE_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, "ca.key", PEER_PATTERN),
-    *(LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, MIGRATION_WORK_DIR_NAME, "before-upgrade*", ".*.new"),
+    *(GITIGNORE_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, "ca.key", PEER_NAME_GLOB),
+    *(CLUSTER_LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, MIGRATION_WORK_DIR_NAME, "before-upgrade*", ".*.new"),
 )
 """Glob patterns for everything that commands put into a cluster's directory."""
-SECRET_FILE_PATTERNS = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_PATTERN)
+SECRET_FILE_PATTERNS = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_NAME_GLOB)
 SECRET_COPY_PATTERNS = (
     *(f"{mark}{name.rstrip('*')}*" for name in SECRET_FILE_PATTERNS for mark in ("", "[.#]")),
     "*.token",
@@ -44,7 +44,7 @@ SECRET_COPY_PATTERNS = (
 """Patterns for the copies of secrets that editors and people leave there."""
 
 
-def other_owner_hint(directory: Path) -> str:
+def file_ownership_hint(directory: Path) -> str:
     """Return a hint to append to an error message if a database in `directory` is inaccessible because another user
     owns it. Otherwise return ""."""
     for place in (directory / "log", directory / "state"):
@@ -53,7 +53,7 @@ def other_owner_hint(directory: Path) -> str:
     return ""
 
 
-def refuse_other_data(folder: Path) -> None:
+def refuse_store_or_peer_directory(folder: Path) -> None:
     """Raise `SettingsError` if the folder is a store, a peer's directory or a database. With a cluster's files in it,
     it could not be opened any more."""
     if (folder / "log" / DATA_FILE).exists() or (folder / DATA_FILE).exists():
@@ -97,7 +97,9 @@ def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:
         lines = ["# Written by shardkv: the data and the secrets of a cluster.", *(f"/{name}" for name in names)]
         write_durably(path, "\n".join(lines) + "\n")
     elif not quietly and not _ignores_secrets(path):
-        warn(f"{path} is left as it is: add {SECRET_FILE}, {TOKEN_FILE}, *.key and {PEER_PATTERN}, which have secrets")
+        warn(
+            f"{path} is left as it is: add {SECRET_FILE}, {TOKEN_FILE}, *.key and {PEER_NAME_GLOB}, which have secrets"
+        )
 
 
 def _ignores_secrets(ignore_file: Path) -> bool:

@@ -24,7 +24,7 @@ from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.places import (
     CA_FILE,
     MANIFEST_FILE,
-    PEER_PATTERN,
+    PEER_NAME_GLOB,
     SECRET_FILE,
     TOKEN_FILE,
     InitialDataSource,
@@ -35,7 +35,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.cluster.files.claim import ignore_in_git, other_owner_hint, refuse_other_data
+from shardkv.tools.cluster.files.claim import file_ownership_hint, ignore_in_git, refuse_store_or_peer_directory
 from shardkv.tools.cluster.files.peer_file import SETTINGS_FORMAT, read_versioned_toml, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,
@@ -44,7 +44,7 @@ from shardkv.tools.cluster.files.setting_table import (
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
     MAX_JSON_INTEGER,
-    MAX_PEER,
+    MAX_PEER_NUMBER,
     MAX_PORT,
     SETTINGS_BY_FILE_KIND,
     FileKind,
@@ -219,7 +219,7 @@ def read_manifest(folder: Path) -> Manifest | None:
     """Read the manifest of the cluster in `folder`, or return None if there is none. Raises `SettingsError`."""
     path = folder / MANIFEST_FILE
     if not path.exists() and not (folder / MIGRATION_WORK_DIR_NAME).exists():
-        for directory in (folder.absolute(), *sorted(folder.glob(PEER_PATTERN))):
+        for directory in (folder.absolute(), *sorted(folder.glob(PEER_NAME_GLOB))):
             if is_old_peer(directory):  # imported, or gathered without the settings
                 raise SettingsError(upgrade_advice(directory))
         return None
@@ -230,7 +230,7 @@ def read_manifest(folder: Path) -> Manifest | None:
         incarnations = table.integers("incarnations", 1, MAX_INCARNATION)
         if len(addresses) != len(incarnations) or len(addresses) > MAX_GROUP_PEERS:
             raise table.key_error("incarnations", f"{len(incarnations)} of them for {len(addresses)} addresses")
-        numbers = table.integers("peers", 0, MAX_PEER) if "peers" in table else tuple(range(len(addresses)))
+        numbers = table.integers("peers", 0, MAX_PEER_NUMBER) if "peers" in table else tuple(range(len(addresses)))
         if len(numbers) != len(addresses) or list(numbers) != sorted(set(numbers)):
             raise table.key_error("peers", f"must be {len(addresses)} rising numbers, one for each address")
         created, active = table.boolean("created", False), table.boolean("active", True)
@@ -253,9 +253,9 @@ def need_manifest(folder: Path) -> Manifest:
         advice = "start one with `shardkv up`, or name another --dir"
         if any(os.path.lexists(folder / part / DATA_FILE) for part in ("", "log", "state")):  # `up` would refuse it
             advice = "it holds an embedded store or one peer's data, and this command needs a cluster's directory"
-        elif whose := other_owner_hint(folder):
+        elif whose := file_ownership_hint(folder):
             advice = f"it may hold an embedded store{whose}"
-        elif any(folder.glob(PEER_PATTERN + ".toml")):  # `up` would refuse these, too
+        elif any(folder.glob(PEER_NAME_GLOB + ".toml")):  # `up` would refuse these, too
             advice = "it has the files of peers, so put that file back, or name another --dir"
         raise SettingsError(f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): {advice}")
     return manifest
@@ -319,7 +319,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
         raise SettingsError(f"group {max(manifest.groups)}: the number of a group is at most {MAX_GID}")
     is_new = not (folder / MANIFEST_FILE).exists()
     if is_new:
-        refuse_other_data(folder)
+        refuse_store_or_peer_directory(folder)
     file = TomlEdit(folder / MANIFEST_FILE, values)
     defaults = {row.key: row.default for row in SETTINGS_BY_FILE_KIND[FileKind.MANIFEST]}
     for key in {**file.values, **values}:

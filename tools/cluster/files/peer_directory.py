@@ -50,7 +50,7 @@ PEER_DIRECTORY_ENTRIES = (
 """The names of the files and folders that a peer creates in its directory, without suffixes. The log comes first."""
 
 
-def refuse_foreign(settings: PeerSettings) -> None:
+def refuse_foreign_directory(settings: PeerSettings) -> None:
     """Raise `CannotOpen` if the peer's directory is a link to nothing, or has the data of a store or of another
     peer."""
     directory = settings.directory
@@ -69,7 +69,7 @@ def refuse_foreign(settings: PeerSettings) -> None:
         )
 
 
-def is_empty(directory: Path) -> bool:
+def has_no_peer_data(directory: Path) -> bool:
     """Return whether `directory` holds no peer data: it is missing, or has only what a new file system has and an
     unfinished log/."""
     return not directory.exists() or set(list_non_ignored_names(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
@@ -105,7 +105,7 @@ def require_database(settings: PeerSettings) -> None:
         )
 
 
-def own_incarnation(settings: PeerSettings) -> int | None:
+def read_disk_incarnation(settings: PeerSettings) -> int | None:
     """Return the incarnation stored in the peer's directory, or None if it holds no readable data of this peer."""
     stamp = _read_stamp(settings.directory / "log") or _read_stamp(settings.directory / "state")
     if stamp is None or (stamp.cluster, stamp.gid, stamp.peer) != (settings.cluster, settings.gid, settings.peer):
@@ -121,7 +121,7 @@ def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
     belongs to another shard group with the same number. An incarnation that `settings.may_have` allows is accepted in
     any case.
     """
-    own = own_incarnation(settings)
+    own = read_disk_incarnation(settings)
     if own is None or own == settings.incarnation:
         return settings
     refuse_old_peer(settings.directory)  # its migration gives it the incarnation
@@ -133,7 +133,7 @@ def with_disk_incarnation(settings: PeerSettings) -> PeerSettings:
 def refuse_new_peer_with_data(settings: PeerSettings) -> None:
     """Raise `CannotOpen` if a peer that is about to start for the first time already has a log/, or data of a distant
     incarnation. The data is not moved aside, because it may be the settings file that is outdated."""
-    own = own_incarnation(settings)
+    own = read_disk_incarnation(settings)
     if own is not None and abs(own - settings.incarnation) >= MAX_INCARNATION_DISTANCE:
         raise CannotOpen(_incarnation_mismatch_text(settings, own))
     if (settings.directory / "log").exists():
@@ -164,24 +164,24 @@ def _read_stamp(database: Path) -> Stamp | None:
 def set_aside_path(directory: Path) -> Path:
     """Return where `set_aside` keeps the old data: next to `directory`, or inside it if the directory itself must stay.
     Raises `CannotOpen` if anything other than older peer data is already there."""
-    stays = directory.is_symlink() or is_mount_point(directory) or not _has_only_own_entries(directory)
+    stays = directory.is_symlink() or is_mount_point(directory) or not _has_only_peer_owned_paths(directory)
     stays = stays or not os.access(directory.parent, os.W_OK)
     if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
         stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)
     place = directory / REPLACED_DATA_SUBFOLDER if stays else directory.with_name(directory.name + REPLACED_PEER_SUFFIX)
-    if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _has_only_own_entries(place)):
+    if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _has_only_peer_owned_paths(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
     return place
 
 
 def set_aside(directory: Path) -> None:
     """Take the peer's data out of use. Nothing is deleted. After a crash, call it again."""
-    if not (entries := _own_entries(directory)):
+    if not (entries := _peer_owned_paths(directory)):
         return
     place = set_aside_path(directory)
     # A move into the directory that was interrupted goes on, so that one disk stays in one place.
     is_begun = place.parent == directory and not any(os.path.lexists(place / entry.name) for entry in entries)
-    if not is_begun or (entries[0].name == "log" and _own_entries(place)):
+    if not is_begun or (entries[0].name == "log" and _peer_owned_paths(place)):
         rotate_old_copies(place)
     if place.parent != directory:
         directory.rename(place)
@@ -210,7 +210,7 @@ def rotate_old_copies(place: Path) -> None:
         warn(f"an older copy is kept until you delete it: {one} ({size / (1 << 20):,.1f} MiB)")
 
 
-def _own_entries(directory: Path) -> list[Path]:
+def _peer_owned_paths(directory: Path) -> list[Path]:
     entries = sorted(directory.iterdir()) if directory.exists() else []
     named = [
         entry
@@ -221,5 +221,5 @@ def _own_entries(directory: Path) -> list[Path]:
     return named + [entry for entry in entries if entry.name.startswith(RESCUED_PREFIX)]
 
 
-def _has_only_own_entries(directory: Path) -> bool:
-    return not directory.exists() or len(_own_entries(directory)) == len(list(directory.iterdir()))
+def _has_only_peer_owned_paths(directory: Path) -> bool:
+    return not directory.exists() or len(_peer_owned_paths(directory)) == len(list(directory.iterdir()))

@@ -160,7 +160,7 @@ def update_from_manifest(path: Path, settings: PeerSettings, overrule: Container
     base = path.parent.resolve()
     wanted = _toml_values(settings, base)
     is_new = not path.exists()
-    before = wanted if is_new else _toml_values(_read_own_settings(path, settings, local=local), base)
+    before = wanted if is_new else _toml_values(_read_settings_of_same_peer(path, settings, local=local), base)
     file, replaced = TomlEdit(path, wanted), []
     for key in dict.fromkeys((*wanted, *OVERRIDABLE_KEYS)):
         there, value = file.values.get(key), wanted.get(key)
@@ -182,7 +182,7 @@ def update_from_manifest(path: Path, settings: PeerSettings, overrule: Container
     return replaced
 
 
-def _read_own_settings(path: Path, settings: PeerSettings, *, local: bool) -> PeerSettings:
+def _read_settings_of_same_peer(path: Path, settings: PeerSettings, *, local: bool) -> PeerSettings:
     """Read the existing peer file at `path`. Raises `SettingsError` if it is invalid or belongs to another peer than
     `settings`."""
     way_out = "correct the file, or remove it to get a new one"

@@ -66,7 +66,7 @@ class _KeyValueTable(_OptionTable):
         return super().key_error(self.prefix, f"{without_secrets(key)}: {why}")
 
 
-def read_options(
+def settings_from_options(
     given: Mapping[str, str], variables: Mapping[str, str], host_name: str
 ) -> tuple[PeerSettings, list[str]]:
     """Build a peer's settings from command-line options and environment `variables`, and return them with warnings
@@ -86,7 +86,7 @@ def read_options(
     peers = _parse_peer_list(found, texts["peers"], values.pop("peers"))
     if values["found"] and list(peers) != list(range(len(peers))):
         raise found.key_error("found", "a new group has the peers 0, 1 and so on: remove this, or each N= from --peers")
-    values["peer"] = _own_number(found, values["peer"], list(peers), host_name)
+    values["peer"] = _own_peer_number(found, values["peer"], list(peers), host_name)
     chosen = values.pop("incarnations")
     incarnations = chosen or [_first_incarnation(values, peer) for peer in peers]
     values["origins"] = chosen or tuple(_first_incarnation(values, peer) for peer in range(MAX_GROUP_PEERS))
@@ -119,7 +119,7 @@ def _parse_peer_list(found: _OptionTable, text: str, addresses: Sequence[str]) -
     return peers
 
 
-def _own_number(found: _OptionTable, peer: int | None, numbers: Sequence[int], host_name: str) -> int:
+def _own_peer_number(found: _OptionTable, peer: int | None, numbers: Sequence[int], host_name: str) -> int:
     """Return this peer's number: `peer` if given, or else the number at the position in `numbers` that the host name
     ends with. The suffix is a position because Kubernetes reuses suffixes, while a group never reuses a peer number."""
     if peer is None:

@@ -33,9 +33,9 @@ CLUSTER_ID_BYTES = 16
 CONFIG_STORE_KINDS = ("kvraft", "kvsrv")
 MAX_SHARDS = 1 << 14
 MAX_GROUP_PEERS = 9
-MAX_EXPORTS = 10_000
+MAX_KEPT_EXPORTS = 10_000
 MAX_PORT = 65_535
-MAX_GID = MAX_PEER = (1 << 31) - 1
+MAX_GID = MAX_PEER_NUMBER = (1 << 31) - 1
 MAX_JSON_INTEGER = (1 << 53) - 1
 """The largest integer that JavaScript and jq do not round. New incarnations stay below it, unless renewals of the
 controllers have nearly used up that range."""
@@ -57,16 +57,16 @@ class ValueKind:
     """The permitted values of an integer or a choice, or None for other kinds."""
 
 
-def integer(least: int, most: int) -> ValueKind:
+def integer_kind(least: int, most: int) -> ValueKind:
     """Return the value kind for integers from `least` to `most`."""
     return ValueKind(lambda table, key: table.integer(key, least, most), allowed=range(least, most + 1))
 
 
-def _choice(choices: tuple[str, ...]) -> ValueKind:
+def _choice_kind(choices: tuple[str, ...]) -> ValueKind:
     return ValueKind(lambda table, key: table.choice(key, choices, choices[0]), allowed=choices)
 
 
-def _hex(length: int) -> ValueKind:
+def _hex_kind(length: int) -> ValueKind:
     return ValueKind(lambda table, key: table.hex(key, length), lambda value, folder: value.hex())
 
 
@@ -75,7 +75,7 @@ def _relative_if_inside(path: Path, folder: Path) -> str:
     return str(path.relative_to(folder) if path.is_relative_to(folder) else path)
 
 
-def _read_map_bytes(found: TomlTable, key: str) -> int:
+def _read_lmdb_map_size(found: TomlTable, key: str) -> int:
     from shardkv.store.map_size import MAX_MAP_BYTES, MIN_MAP_BYTES
 
     return found.integer(key, MIN_MAP_BYTES, MAX_MAP_BYTES)
@@ -152,15 +152,15 @@ class Setting:
         return self.kind.read(table, self.old_key) if self.old_key and self.old_key in table else self.default
 
 
-_CLUSTER_ID_SETTING = Setting("cluster", _hex(CLUSTER_ID_BYTES), serve="The cluster's id: 32 hex digits.")
+_CLUSTER_ID_SETTING = Setting("cluster", _hex_kind(CLUSTER_ID_BYTES), serve="The cluster's id: 32 hex digits.")
 _SHARDS_SETTING = Setting(
     "shards",
-    integer(1, MAX_SHARDS),
+    integer_kind(1, MAX_SHARDS),
     usual=12,
     up="Shards of a new cluster.",
     init="Number of shards. Only a restore changes it.",
 )
-_GID_SETTING = Setting("gid", integer(0, MAX_GID), serve="The peer's group; 0 for the controllers.")
+_GID_SETTING = Setting("gid", integer_kind(0, MAX_GID), serve="The peer's group; 0 for the controllers.")
 _DATA_DIR_SETTING = Setting(
     "data", _DIRECTORY_PATH_KIND, field="directory", serve="Data directory. The peer writes nowhere else."
 )
@@ -179,7 +179,7 @@ _TLS_SETTINGS = (
 _STORE_HELP = "The configuration is kept by a Raft group (kvraft), or by one server (kvsrv)."
 _STORE_SETTING = Setting(
     "store",
-    _choice(CONFIG_STORE_KINDS),
+    _choice_kind(CONFIG_STORE_KINDS),
     CONFIG_STORE_KINDS[0],
     always=(FileKind.PEER, FileKind.MANIFEST),
     up=_STORE_HELP,
@@ -198,7 +198,7 @@ TUNING_SETTINGS = (
     ),
     Setting(
         "keep_exports",
-        integer(0, MAX_EXPORTS),
+        integer_kind(0, MAX_KEPT_EXPORTS),
         0,
         always=(FileKind.MANIFEST,),
         follows=True,
@@ -206,7 +206,7 @@ TUNING_SETTINGS = (
     ),
     Setting(
         "election_timeout_ms",
-        integer(DEFAULT_ELECTION_TIMEOUT_MS, MAX_ELECTION_TIMEOUT_MS),
+        integer_kind(DEFAULT_ELECTION_TIMEOUT_MS, MAX_ELECTION_TIMEOUT_MS),
         DEFAULT_ELECTION_TIMEOUT_MS,
         follows=True,
         up="Minimum election timeout of a new cluster.",
@@ -214,7 +214,7 @@ TUNING_SETTINGS = (
     ),
     Setting(
         "heartbeat_ms",
-        integer(DEFAULT_HEARTBEAT_MS, MAX_HEARTBEAT_MS),
+        integer_kind(DEFAULT_HEARTBEAT_MS, MAX_HEARTBEAT_MS),
         DEFAULT_HEARTBEAT_MS,
         follows=True,
         up="The time between heartbeats in a new cluster; at most a third of the election timeout.",
@@ -222,7 +222,7 @@ TUNING_SETTINGS = (
     ),
     Setting(
         "past_bytes",
-        integer(0, 1 << 40),
+        integer_kind(0, 1 << 40),
         DEFAULT_UNDO_LOG_BYTES,
         follows=True,
         up="Bytes of its recent past that each peer of a new cluster keeps for `inspect`; 0 for none.",
@@ -239,9 +239,9 @@ SETTINGS_BY_FILE_KIND = {
         Setting("level", ValueKind(lambda table, key: table.version(key, HIGHEST_LEVEL)), FIRST_LEVEL),
         _CLUSTER_ID_SETTING,
         Setting("secret", ValueKind(TomlTable.token, lambda token, folder: token.text)),
-        Setting("admin", _hex(TOKEN_BYTES)),
+        Setting("admin", _hex_kind(TOKEN_BYTES)),
         _GID_SETTING,
-        Setting("peer", integer(0, MAX_PEER)),
+        Setting("peer", integer_kind(0, MAX_PEER_NUMBER)),
         Setting("added", BOOLEAN_KIND, False),
         _DATA_DIR_SETTING,
         _LISTEN_SETTING,
@@ -250,7 +250,7 @@ SETTINGS_BY_FILE_KIND = {
         _SHARDS_SETTING,
         *_TLS_SETTINGS,
         *TUNING_SETTINGS,
-        Setting("map_bytes", ValueKind(_read_map_bytes), None),
+        Setting("map_bytes", ValueKind(_read_lmdb_map_size), None),
         _METRICS_SETTING,
         Setting("redis", _ADDRESS_KIND, None, follows=True),
         Setting("limits", SERVER_LIMITS_KIND, {}),
@@ -266,13 +266,18 @@ SETTINGS_BY_FILE_KIND = {
         _SHARDS_SETTING,
         _STORE_SETTING,
         *TUNING_SETTINGS,
-        Setting("redis", integer(0, MAX_PORT), 0, always=(FileKind.MANIFEST,)),
+        Setting("redis", integer_kind(0, MAX_PORT), 0, always=(FileKind.MANIFEST,)),
         Setting("source", ValueKind(TomlTable.text), ""),
     ),
     FileKind.OPTIONS: (
         _CLUSTER_ID_SETTING,
         _GID_SETTING,
-        Setting("peer", integer(0, MAX_PEER), None, serve="Peer number.  [default: from the host name's suffix -N]"),
+        Setting(
+            "peer",
+            integer_kind(0, MAX_PEER_NUMBER),
+            None,
+            serve="Peer number.  [default: from the host name's suffix -N]",
+        ),
         Setting(
             "peers",
             _ADDRESS_LIST_KIND,
@@ -287,7 +292,7 @@ SETTINGS_BY_FILE_KIND = {
         _METRICS_SETTING,
         Setting(
             "found",
-            _choice(BOOTSTRAP_MODES),
+            _choice_kind(BOOTSTRAP_MODES),
             "",
             serve="Bootstrap the group if it is new. With `cluster`, a shard group also makes the first configuration. "
             "Remove it after the first start.",

@@ -17,9 +17,9 @@ from shardkv.tools.cluster.files.peer_file import settings_text as settings_text
 from shardkv.tools.cluster.files.peer_file import write_peer_settings as write_peer_settings
 from shardkv.tools.cluster.files.setting_table import CLUSTER_ID_BYTES as CLUSTER_ID_BYTES
 from shardkv.tools.cluster.files.setting_table import CONFIG_STORE_KINDS as CONFIG_STORE_KINDS
-from shardkv.tools.cluster.files.setting_table import MAX_EXPORTS as MAX_EXPORTS
 from shardkv.tools.cluster.files.setting_table import MAX_GROUP_PEERS as MAX_GROUP_PEERS
 from shardkv.tools.cluster.files.setting_table import MAX_INCARNATION as MAX_INCARNATION
+from shardkv.tools.cluster.files.setting_table import MAX_KEPT_EXPORTS as MAX_KEPT_EXPORTS
 from shardkv.tools.cluster.files.setting_table import MAX_SHARDS as MAX_SHARDS
 from shardkv.tools.cluster.files.token_files import new_token as new_token
 from shardkv.tools.cluster.files.token_files import operator_token_for_new_cluster as operator_token_for_new_cluster

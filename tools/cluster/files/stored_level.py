@@ -11,7 +11,7 @@ from pathlib import Path
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.places import peer_name
-from shardkv.raftlog.storage import LOG_TABLES, level_of_format_version, read_base, read_entries, read_hard
+from shardkv.raftlog.storage import LOG_TABLES, level_of_format_version, read_entries, read_hard_state, read_log_base
 from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -33,15 +33,15 @@ def committed_level(directory: Path, cluster: bytes, name: str) -> int | None:
     if stamp.kind != "log":  # state/ has only what is committed
         return level_of_format_version(stamp.version)
     with _read_txn(directory / "log", LOG_TABLES) as log:
-        base, membership = read_base(log)
-        committed = read_entries(log, base.index + 1, read_hard(log).commit)
+        base, membership = read_log_base(log)
+        committed = read_entries(log, base.index + 1, read_hard_state(log).commit)
         return max((entry.level for entry in committed), default=membership.level)
 
 
 def is_log_compacted(directory: Path) -> bool:
     """Return whether the peer's log lacks its first entries, so that the peer cannot rebuild its state from it."""
     with _read_txn(directory / "log", LOG_TABLES) as log:
-        return read_base(log)[0].index > 0
+        return read_log_base(log)[0].index > 0
 
 
 def _read_stamps(directory: Path) -> Iterator[Stamp]:

@@ -15,7 +15,7 @@ from shardkv.tools.cluster.files.toml_file import (
     write_durably,
 )
 from shardkv.tools.common.failure import warn
-from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text, user_path
+from shardkv.user_files import MAX_TOKEN_FILE_BYTES, expand_user_path, read_text
 
 
 def new_token(encrypt: bool | None = None) -> Token:
@@ -36,7 +36,7 @@ def operator_token_for_new_cluster() -> Token:
     return replace(_token_from_environment() or new_token(), encrypt=None)
 
 
-_self_exported_tokens: set[bytes] = set()
+_tokens_put_in_env: set[bytes] = set()
 """The tokens that this process has put into SHARDKV_TOKEN itself."""
 
 
@@ -45,7 +45,7 @@ def set_token_env_for_new_clusters() -> None:
     of them need not be told which one it is. This sets SHARDKV_TOKEN, unless it is set already."""
     if not os.environ.get("SHARDKV_TOKEN"):
         token = new_token()
-        _self_exported_tokens.add(token.secret)
+        _tokens_put_in_env.add(token.secret)
         os.environ["SHARDKV_TOKEN"] = token.text
 
 
@@ -79,7 +79,7 @@ def _token_if_readable(path: Path, ca: str | None = None) -> Token | None:
 
 def _with_ca_file(token: Token | None, folder: Path, ca: str | None) -> Token | None:
     try:
-        return token and replace(token, ca=user_path(ca).absolute() if ca else path_if_exists(folder, CA_FILE))
+        return token and replace(token, ca=expand_user_path(ca).absolute() if ca else path_if_exists(folder, CA_FILE))
     except ValueError as error:
         raise SettingsError(f"SHARDKV_CA: {error}") from error
 
@@ -102,10 +102,7 @@ def write_tokens(folder: Path, secret: Token | None, token: Token | None) -> Non
         write_durably(folder / SECRET_FILE, secret.text + "\n", secret=True)
     if token is not None and not (folder / TOKEN_FILE).exists():
         write_durably(folder / TOKEN_FILE, token.text + "\n", secret=True)
-        if (
-            token.secret not in _self_exported_tokens
-            and token.secret.hex() in os.environ.get("SHARDKV_TOKEN", "").lower()
-        ):
+        if token.secret not in _tokens_put_in_env and token.secret.hex() in os.environ.get("SHARDKV_TOKEN", "").lower():
             warn(
                 "the token in SHARDKV_TOKEN is now the operator's token of this cluster, and may do everything. If that "
                 "was not meant, make the cluster again without the variable"

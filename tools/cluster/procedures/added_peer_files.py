@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.client.router import Routing
-from shardkv.ctrler.api import ControllerClient, repairs
+from shardkv.ctrler.api import ControllerClient, fetch_repairs
 from shardkv.ctrler.first_change import REBUILD_ADVICE
 from shardkv.errors import Refused
 from shardkv.peer.settings import PeerSettings
@@ -30,8 +30,8 @@ from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import refuse_half_restored
 from shardkv.tools.cluster.remote.changes import finish_rebalancing, is_reached, join_goal, reach_goal
-from shardkv.tools.cluster.remote.peer_calls import leader_among, running
-from shardkv.tools.cluster.remote.refresh import current_addresses, refresh_manifest, refuse_files_of_unlisted_group
+from shardkv.tools.cluster.remote.peer_calls import leader_among, running_peer_rows
+from shardkv.tools.cluster.remote.refresh import fetch_group_addresses, refresh_manifest, refuse_files_of_unlisted_group
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.common.failure import warn
 
@@ -97,12 +97,12 @@ def write_new_peer_settings(
     An existing file may be from an earlier attempt or an earlier peer of this name, so only the operator's own settings
     are kept. `level` is the group's feature level, so that the release that the group runs can read the file.
     """
-    settings = with_group(new_peer_settings(folder, manifest, gid, peer), manifest.groups[gid])
+    settings = with_group_members(new_peer_settings(folder, manifest, gid, peer), manifest.groups[gid])
     write_peer_settings(folder, replace(settings, controllers=manifest.controllers, level=level, added=added), folder)
     return settings_file(folder, settings.name)
 
 
-def with_group(settings: PeerSettings, group: GroupSpec) -> PeerSettings:
+def with_group_members(settings: PeerSettings, group: GroupSpec) -> PeerSettings:
     """Return `settings` with the addresses and incarnations of `group`, which must include this peer."""
     peers = {peer: parse_address(address) for peer, address in group.address_by_peer.items()}
     listen = settings.listen if peers[settings.peer] == settings.peers[settings.peer] else peers[settings.peer]
@@ -126,7 +126,7 @@ async def refuse_if_ever_configured(folder: Path, joining: int) -> None:
     if manifest.published:
         raise Refused(f"the cluster has had a configuration: {REBUILD_ADVICE}")
     async with open_cluster(manifest) as remote:
-        for status in running(await remote.peers()):
+        for status in running_peer_rows(await remote.peers()):
             if status["gid"] not in (0, joining) and any(state != "absent" for _, state, *_ in status["shards"]):
                 raise Refused(f"group {status['gid']} has had shards: {REBUILD_ADVICE}")
 
@@ -146,7 +146,7 @@ async def add_remote_group(cluster: LocalCluster, gid: int, addresses: Sequence[
                 is_member = is_reached(join_goal(remote.controllers, gid, addresses), routing)
         is_new = gid not in manifest.groups
         if not is_member:
-            manifest = _write_group(cluster.folder, manifest, gid, tuple(addresses))
+            manifest = _write_group_files(cluster.folder, manifest, gid, tuple(addresses))
     if is_new and routing is None:
         warn(f"the controllers do not answer: only {MANIFEST_FILE} says that there is no group {gid} yet")
     async with open_cluster(manifest) as remote:
@@ -156,7 +156,7 @@ async def add_remote_group(cluster: LocalCluster, gid: int, addresses: Sequence[
             if not (await remote.controllers.query()).num:
                 await refuse_if_ever_configured(cluster.folder, gid)
             cluster.tell(f"group {gid} joins")
-            await reach_goal(join_goal(remote.controllers, gid, await current_addresses(manifest, gid)))
+            await reach_goal(join_goal(remote.controllers, gid, await fetch_group_addresses(manifest, gid)))
         await finish_rebalancing(remote.controllers, gid)
     return True
 
@@ -165,7 +165,7 @@ async def _refuse_taken_gid(
     client: ControllerClient, routing: Routing, manifest: Manifest, gid: int, addresses: Sequence[str]
 ) -> None:
     """Raise `WrongCall` if the controllers know another group with this number."""
-    if gid in (await repairs(client))[1]:
+    if gid in (await fetch_repairs(client))[1]:
         raise WrongCall(f"group {gid} was given up, and its number is not used again: take another one")
     if gid in routing.addresses:
         there = routing.addresses[gid]
@@ -178,7 +178,7 @@ async def _refuse_taken_gid(
         )
 
 
-def _write_group(folder: Path, manifest: Manifest, gid: int, addresses: tuple[str, ...]) -> Manifest:
+def _write_group_files(folder: Path, manifest: Manifest, gid: int, addresses: tuple[str, ...]) -> Manifest:
     """Write the manifest entry, certificates and settings files of the new group `gid`, and return the new manifest.
 
     The manifest is written first, so that all the files have the same incarnations even after a retry. The group starts

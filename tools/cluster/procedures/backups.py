@@ -15,7 +15,7 @@ from random import SystemRandom
 import trio
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.ctrler.api import overview
+from shardkv.ctrler.api import fetch_overview
 from shardkv.ctrler.fan_out import for_all_groups_joining_errors
 from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_UPGRADE_TIMEOUT_S
@@ -27,11 +27,11 @@ from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.store.engine import StoreError
-from shardkv.tools.backup.file import Progress, no_progress
+from shardkv.tools.backup.file import ByteProgressCallback, no_progress
 from shardkv.tools.backup.first_state import RestoredGroupState
 from shardkv.tools.backup.floor import min_config_num_for_change_counter, version_floor_for_restore
 from shardkv.tools.backup.peer_directories import create_restored_group
-from shardkv.tools.backup.restore import GroupAddresses, Installer, announce_restore, first_config, publish_config
+from shardkv.tools.backup.restore import GroupAddresses, ShardInstaller, announce_restore, first_config, publish_config
 from shardkv.tools.backup.source import FrozenGroupStandIn
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.backup.take import SHARD_PROGRESS_TIMEOUT_S
@@ -39,7 +39,7 @@ from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import KeySource, in_process_controller
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client
 from shardkv.tools.cluster.remote.tokens import wait_until_peers_know_tokens
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
@@ -60,7 +60,7 @@ class BackupKeySource(KeySource):
         above: int = 0,
         tokens: bool = False,
         deadline_s: float = SHARD_PROGRESS_TIMEOUT_S,
-        progress: Progress = no_progress,
+        progress: ByteProgressCallback = no_progress,
     ) -> None:
         totals = keys.totals
         self._keys, self._above, self._progress = keys, above, progress
@@ -115,7 +115,7 @@ class BackupKeySource(KeySource):
     ) -> None:
         """Install the backup's shards in `groups`, restore its tokens if asked, and publish the first configuration.
         Raises `Unavailable` and `Refused`."""
-        _need_level(level)
+        _require_level_for_restore(level)
         groups = await self.announce(rpc, manifest, groups, level)
         config = first_config(self.shards, groups, min_config_num_for_change_counter(self.floor))
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=self._deadline_s)
@@ -124,7 +124,7 @@ class BackupKeySource(KeySource):
         if unfinished := routing.current.num < config.num:
             targets = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in groups.items()}
             source = FrozenGroupStandIn(self._keys, self.floor, lambda size: self._progress("writing", size))
-            await Installer(config, level, self._deadline_s).install_all(source, targets)
+            await ShardInstaller(config, level, self._deadline_s).install_all(source, targets)
         controller = in_process_controller(rpc, manifest, waits_for_space=True)
         with trio.move_on_after(self._deadline_s) as waiting:
             if self.grants and unfinished:  # later they may have been removed
@@ -147,7 +147,7 @@ class BackupKeySource(KeySource):
                 )
 
 
-def _need_level(level: int) -> None:
+def _require_level_for_restore(level: int) -> None:
     if level < features.VERSION_FLOORS:
         raise Refused(
             f"a restore needs level {features.VERSION_FLOORS}, and the cluster is at {level}: run `shardkv upgrade`"
@@ -164,17 +164,19 @@ async def restore_into_running_cluster(
         if manifest.secret is None:
             raise WrongCall(f"{cluster.folder / SECRET_FILE} is missing: restore where `shardkv init` has written it")
         groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}
-        async with network(manifest.cluster, manifest.secret) as rpc:
+        async with open_rpc_client(manifest.cluster, manifest.secret) as rpc:
             controllers = GroupCaller(rpc, 0, manifest.controllers, rng=SystemRandom())
             try:
                 level = level_in(await controllers.call(Method.PEER_INFO, [], deadline_s=deadline_s))
             except Refused as refused:
                 raise Refused(f"{cluster.folder / SECRET_FILE} is not accepted: {refused}") from refused
-            _need_level(level)
-            begun = (await overview(controller_client(rpc, manifest.controllers), deadline_s)).source or manifest.source
+            _require_level_for_restore(level)
+            begun = (
+                await fetch_overview(controller_client(rpc, manifest.controllers), deadline_s)
+            ).source or manifest.source
             restore.resume(begun)
             if begun != restore.hash:
-                await _must_be_new(rpc, manifest, groups, deadline_s)
+                await _require_new_cluster(rpc, manifest, groups, deadline_s)
                 await restore.announce(rpc, manifest, groups, level)
                 write_manifest(cluster.folder, replace(manifest, source=restore.hash))
             await restore.fill(rpc, manifest, groups, level, cluster.tell)
@@ -182,7 +184,7 @@ async def restore_into_running_cluster(
             await wait_until_peers_know_tokens(rpc, manifest, manifest.names())
 
 
-async def _must_be_new(rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, deadline_s: float) -> None:
+async def _require_new_cluster(rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, deadline_s: float) -> None:
     routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=deadline_s)
     if routing.current.num or routing.next is not None:
         raise WrongCall(CLUSTER_NOT_NEW_MESSAGE)

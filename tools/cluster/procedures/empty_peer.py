@@ -29,12 +29,12 @@ from dataclasses import replace
 import trio
 
 from shardkv.ctrler import api
-from shardkv.ctrler.first_change import is_renewed
+from shardkv.ctrler.first_change import is_renewed_incarnation
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.members import FIND_MEMBERS_TIMEOUT_S, GroupMembers, find_members, request_disk_admission
 from shardkv.peer.raft_replica import create_peer_directory
-from shardkv.peer.replica import Event
+from shardkv.peer.replica import PeerLogEvent
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import decode_diskless_peer_refusal
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
@@ -49,16 +49,16 @@ from shardkv.shell import command
 from shardkv.store.directory import make_directory
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.errors import ClusterError
-from shardkv.tools.cluster.files.peer_directory import is_empty
+from shardkv.tools.cluster.files.peer_directory import has_no_peer_data
 from shardkv.tools.cluster.procedures.replacement import negotiate_incarnation, with_current_members
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
+from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_status
 from shardkv.wire.protocol import Method
 
 RETRY_INTERVAL_S = 0.5
 """The pause between two rounds of questions."""
 HEAL_ATTEMPT_TIMEOUT_S = 10.0
 """The timeout of one attempt to heal or to join."""
-LISTEN_FOR_GROUPS_S = 2.5 * TOKEN_POLL_INTERVAL_S
+OLD_GROUP_CONTACT_WAIT_S = 2.5 * TOKEN_POLL_INTERVAL_S
 """How long new controllers need to hear from every running group that has had shards."""
 
 PEER_IS_NEW_TEXT, PEER_HAS_DATA_TEXT, PEER_IS_FORMING_TEXT = (
@@ -82,7 +82,9 @@ class _AddressUnreachable(_MustWait):
     """Nobody answers at an address of the peer."""
 
 
-async def create_data_when_allowed(settings: PeerSettings, on_event: Callable[[Event], None], stop: trio.Event) -> bool:
+async def create_data_when_allowed(
+    settings: PeerSettings, on_event: Callable[[PeerLogEvent], None], stop: trio.Event
+) -> bool:
     """Wait until the empty peer may create its data, and create it. Return False if `stop` was set first. Raises
     `CannotListen`, `OSError` and `StoreError`."""
     make_directory(settings.directory)
@@ -90,7 +92,7 @@ async def create_data_when_allowed(settings: PeerSettings, on_event: Callable[[E
         raise CannotOpen(f"{settings.directory}: this user may not write there")
 
     async def wait() -> None:
-        made, at = await wait_until_may_create_data(settings, on_event, lambda: is_empty(settings.directory))
+        made, at = await wait_until_may_create_data(settings, on_event, lambda: has_no_peer_data(settings.directory))
         create_peer_directory(made, None if made.gid else KvMachine(), at, forming=at is None, log_first=True)
         stopping.cancel()
 
@@ -103,19 +105,19 @@ async def create_data_when_allowed(settings: PeerSettings, on_event: Callable[[E
 
 
 async def wait_until_may_create_data(
-    settings: PeerSettings, on_event: Callable[[Event], None], still_empty: Callable[[], bool] = lambda: True
+    settings: PeerSettings, on_event: Callable[[PeerLogEvent], None], still_empty: Callable[[], bool] = lambda: True
 ) -> tuple[PeerSettings, LogId | None]:
     """Wait until the empty peer may have a disk. Returns the settings for it, and the position up to which it must
     recover. The position is None if the peer is bootstrapping a new group. The ports that it opens while waiting are
     closed on return. Raises `CannotListen`."""
     waiting = NotServingStandIn(settings, on_event)
-    async with network(settings.cluster, settings.secret) as rpc, trio.open_nursery() as ports:
+    async with open_rpc_client(settings.cluster, settings.secret) as rpc, trio.open_nursery() as ports:
         await waiting.open(ports)
         while True:
             try:
                 # Somebody may put the old disk back meanwhile. Then the group must not give it up.
                 if still_empty():
-                    disk = await _decide_how_to_create_data(rpc, settings, waiting)
+                    disk = await _try_to_found_heal_or_join(rpc, settings, waiting)
                     if still_empty():
                         break
                 waiting.set_reason(DIRECTORY_FILLED_MESSAGE, is_empty=False)
@@ -126,11 +128,11 @@ async def wait_until_may_create_data(
     return disk
 
 
-async def _decide_how_to_create_data(
+async def _try_to_found_heal_or_join(
     rpc: RpcClient, settings: PeerSettings, waiting: NotServingStandIn
 ) -> tuple[PeerSettings, LogId | None]:
-    await _require_own_address(rpc, settings, waiting, address_text(settings.peers[settings.peer]), "--peers")
-    others = await _ask_others(rpc, settings)
+    await _require_address_reaches_self(rpc, settings, waiting, address_text(settings.peers[settings.peer]), "--peers")
+    others = await _query_other_member_states(rpc, settings)
     if PEER_HAS_DATA_TEXT in others.values():
         group = await find_members(rpc, settings.gid, map(address_text, settings.peers.values()))
         if group is not None and not group.membership.is_voter(settings.peer):
@@ -148,12 +150,12 @@ async def _decide_how_to_create_data(
         raise _MustWait(f"it founds its group only if all other peers are new, but {', and '.join(unsure)}")
     if settings.gid:
         await _require_unused_gid(rpc, settings)
-    elif not is_renewed(settings.incarnation):
+    elif not is_renewed_incarnation(settings.incarnation):
         await _require_no_group_had_shards(waiting)
     return settings, None
 
 
-async def _require_own_address(
+async def _require_address_reaches_self(
     rpc: RpcClient, settings: PeerSettings, waiting: NotServingStandIn, address: str, source: str
 ) -> None:
     place = f"{address}, which {source} names for peer {settings.peer}"
@@ -166,13 +168,13 @@ async def _require_own_address(
         raise _MustWait(f"another process answers at {place}: give each peer its own --peer")
 
 
-async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
+async def _query_other_member_states(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
     """Query all other members concurrently, and return a description of each one's state by peer number, such as
     `PEER_IS_NEW_TEXT` or `PEER_HAS_DATA_TEXT`."""
     states: dict[int, str] = {}
 
     async def ask(peer: int) -> None:
-        states[peer] = await _ask_member(rpc, settings, peer)
+        states[peer] = await _query_member_state(rpc, settings, peer)
 
     async with trio.open_nursery() as nursery:
         for peer in sorted(settings.peers.keys() - {settings.peer}):
@@ -180,7 +182,7 @@ async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
     return states
 
 
-async def _ask_member(rpc: RpcClient, settings: PeerSettings, peer: int) -> str:
+async def _query_member_state(rpc: RpcClient, settings: PeerSettings, peer: int) -> str:
     address = address_text(settings.peers[peer])
     try:
         reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_MEMBERS_TIMEOUT_S)
@@ -205,8 +207,8 @@ async def _require_unused_gid(rpc: RpcClient, settings: PeerSettings) -> None:
     try:
         members = (await client.routing(deadline_s=FIND_MEMBERS_TIMEOUT_S)).addresses
         due, retired = (
-            (await api.overview(client, FIND_MEMBERS_TIMEOUT_S)).pending_work,
-            (await api.repairs(client, FIND_MEMBERS_TIMEOUT_S))[1],
+            (await api.fetch_overview(client, FIND_MEMBERS_TIMEOUT_S)).pending_work,
+            (await api.fetch_repairs(client, FIND_MEMBERS_TIMEOUT_S))[1],
         )
     except KvError:
         raise _MustWait(f"the controllers must say that group {gid} is new, and do not answer") from None
@@ -217,11 +219,11 @@ async def _require_unused_gid(rpc: RpcClient, settings: PeerSettings) -> None:
 
 
 async def _require_no_group_had_shards(waiting: NotServingStandIn) -> None:
-    """Raise `_MustWait` if a group that has had shards contacts this controller within `LISTEN_FOR_GROUPS_S`. New
+    """Raise `_MustWait` if a group that has had shards contacts this controller within `OLD_GROUP_CONTACT_WAIT_S`. New
     controllers with the old incarnations would mistake a returning old disk for one of their own."""
     if waiting.group_with_shards is None:
-        waiting.set_reason(f"it listens for {LISTEN_FOR_GROUPS_S:g} s whether a group has had shards")
-        await trio.sleep(LISTEN_FOR_GROUPS_S)
+        waiting.set_reason(f"it listens for {OLD_GROUP_CONTACT_WAIT_S:g} s whether a group has had shards")
+        await trio.sleep(OLD_GROUP_CONTACT_WAIT_S)
     if (gid := waiting.group_with_shards) is not None:
         raise _MustWait(f"group {gid} has had shards, so the controllers are not founded again: see `shardkv status`")
 
@@ -251,7 +253,7 @@ async def _join_as_learner(
     _require_startable_incarnation(settings, incarnation)
     if address not in (asked := members.awaited.get(peer, address), group.addresses.get(peer)):
         try:
-            await _require_own_address(rpc, settings, waiting, asked, "`shardkv peer add`")
+            await _require_address_reaches_self(rpc, settings, waiting, asked, "`shardkv peer add`")
         except _AddressUnreachable as why:  # behind NAT, that address may be its own all the same
             waiting.set_reason(f"{why}. It joins at {address}: start no other machine with this name")
     learner = replace(settings, incarnations={**settings.incarnations, peer: incarnation})
@@ -278,13 +280,13 @@ async def _replace_lost_disk(
     return replace(settings, incarnations={**settings.incarnations, settings.peer: agreed.incarnation}), at
 
 
-async def create_first_config_when_leader(settings: PeerSettings, on_event: Callable[[Event], None]) -> None:
+async def create_first_config_when_leader(settings: PeerSettings, on_event: Callable[[PeerLogEvent], None]) -> None:
     """Create the cluster's first configuration, with all shards in this peer's group, once this peer is the group's
     leader. Run this alongside a peer of a shard group. Return as soon as a configuration exists, or if this peer leads
     and finds that its group has had shards."""
     own, addresses = settings.address_of(settings.peer) or "", [address_text(at) for at in settings.peers.values()]
     from_when, last_reported = float("inf"), ""
-    async with network(settings.cluster, settings.secret) as rpc:
+    async with open_rpc_client(settings.cluster, settings.secret) as rpc:
         client = controller_client(rpc, settings.controllers)
         while True:
             await trio.sleep(RETRY_INTERVAL_S)
@@ -292,7 +294,7 @@ async def create_first_config_when_leader(settings: PeerSettings, on_event: Call
             with suppress(KvError):
                 if (await client.query(deadline_s=FIND_MEMBERS_TIMEOUT_S)).num:
                     return
-                from_when = min(earlier, trio.current_time() + LISTEN_FOR_GROUPS_S)
+                from_when = min(earlier, trio.current_time() + OLD_GROUP_CONTACT_WAIT_S)
             status = await peer_status(rpc, own) if trio.current_time() >= from_when else None
             if status is None or (status["name"], status["role"]) != (settings.name, "leader"):
                 continue

@@ -37,7 +37,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.floor import min_config_num_for_change_counter
-from shardkv.tools.backup.restore import GroupAddresses, Installer, first_config, publish_config
+from shardkv.tools.backup.restore import GroupAddresses, ShardInstaller, first_config, publish_config
 from shardkv.tools.backup.sorter import Sorter
 from shardkv.tools.backup.source import FrozenGroupStandIn
 from shardkv.tools.backup.take import SHARD_PROGRESS_TIMEOUT_S
@@ -47,7 +47,7 @@ from shardkv.tools.cluster.old_keys import KeySource, in_process_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client
 from shardkv.tools.common.failure import warn
 from shardkv.wire.limits import MAX_PAGE_BYTES
-from shardkv.wire.shard_copy import Summary
+from shardkv.wire.shard_copy import ShardSummary
 
 
 class EmbeddedStoreKeySource(KeySource):
@@ -102,7 +102,7 @@ class EmbeddedStoreKeySource(KeySource):
             self.shards, groups, min_config_num_for_change_counter(self._record.changes) if self._record.floor else 1
         )
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
-        await Installer(config, level).install_all(FrozenGroupStandIn(self, None), targets, tell)
+        await ShardInstaller(config, level).install_all(FrozenGroupStandIn(self, None), targets, tell)
         if self._record.floor:
             await publish_config(in_process_controller(rpc, manifest), config, groups, wall_ms)
             return
@@ -113,9 +113,9 @@ class EmbeddedStoreKeySource(KeySource):
     async def _check_after_join(self, targets: Mapping[int, GroupCaller], config: ShardConfig, level: int) -> None:
         """Check for lost keys after somebody else has joined a group during the copy.
 
-        Such a join creates the missing shards empty, with the copy's configuration number, so the `Installer` takes
-        them for finished. Raise `ClusterError` if a shard that should have keys is certainly not the copy. Otherwise
-        warn, because after enough writes a created shard looks like a copied one.
+        Such a join creates the missing shards empty, with the copy's configuration number, so the `ShardInstaller`
+        takes them for finished. Raise `ClusterError` if a shard that should have keys is certainly not the copy.
+        Otherwise warn, because after enough writes a created shard looks like a copied one.
         """
         text = "a group has joined during the copy"
         if level >= features.CONTROLLER_REBUILDS:
@@ -146,7 +146,7 @@ class EmbeddedStoreKeySource(KeySource):
                 return True
         return False
 
-    def summary(self, shard: int) -> Summary:
+    def summary(self, shard: int) -> ShardSummary:
         """Return the totals of `shard`, with the store's change counter, time and version floor. See
         `ReadOnlyShardRows`."""
         summary = self._sort_into_shards.summary(shard)
@@ -168,7 +168,9 @@ class EmbeddedStoreKeySource(KeySource):
 
 
 @contextmanager
-def open_source(folder: Path, shards: int, cluster: Path | None = None) -> Iterator[EmbeddedStoreKeySource]:
+def open_embedded_key_source(
+    folder: Path, shards: int, cluster: Path | None = None
+) -> Iterator[EmbeddedStoreKeySource]:
     """Open the embedded store in `folder` as the key source for a cluster with `shards` shards. Nobody else can write
     to it meanwhile.
 

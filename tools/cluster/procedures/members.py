@@ -27,7 +27,12 @@ from shardkv.shell import command
 from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, explain_outcome_on_interrupt
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
-from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, rotate_old_copies, set_aside
+from shardkv.tools.cluster.files.peer_directory import (
+    read_disk_incarnation,
+    refuse_foreign_directory,
+    rotate_old_copies,
+    set_aside,
+)
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.added_peer_files import (
@@ -40,7 +45,7 @@ from shardkv.tools.cluster.procedures.member_change import MEMBERS_POLL_S, Membe
 from shardkv.tools.cluster.procedures.replacement import disk_creation_lock
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, is_vacant
 from shardkv.tools.cluster.remote.health import GroupHealth
-from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses, running
+from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses, running_peer_rows
 from shardkv.tools.cluster.remote.refresh import merge_members, refresh_manifest
 from shardkv.tools.cluster.remote.running import RunningCluster, open_cluster
 from shardkv.tools.cluster.remote.survey import survey_group
@@ -107,7 +112,7 @@ class _MemberAndFileChange(MemberChange):
 
 
 @asynccontextmanager
-async def _open_change(cluster: LocalCluster, name: str) -> AsyncIterator[_MemberAndFileChange]:
+async def _open_member_change(cluster: LocalCluster, name: str) -> AsyncIterator[_MemberAndFileChange]:
     with explain_outcome_on_interrupt(lambda: "nothing was changed"):
         async with cluster._wait_for_lock():
             await refresh_manifest(cluster.folder)
@@ -144,11 +149,11 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
 
     Raises `ClusterError`, `SettingsError`, and `Refused` if the group does not allow it.
     """
-    async with _open_change(cluster, name) as change:
+    async with _open_member_change(cluster, name) as change:
         manifest = cluster.manifest
         with disk_creation_lock(cluster, name) if manifest.local else nullcontext():
             found = await change.members()
-            address = _address_for(change, found, address)
+            address = _choose_new_peer_address(change, found, address)
             manifest.settings(cluster.folder, change.gid, manifest.groups[change.gid].peers[0])  # the secrets are here
             if found.membership.is_voter(change.peer):
                 async with change.lock_files((await change.add(found, address)).commit) as found:
@@ -172,7 +177,7 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
     return True
 
 
-def _address_for(change: _MemberAndFileChange, found: GroupMembers, given: str | None) -> str:
+def _choose_new_peer_address(change: _MemberAndFileChange, found: GroupMembers, given: str | None) -> str:
     manifest, peer = change.planned_manifest(found, {}), change.peer
     if (known := manifest.groups[change.gid].address_by_peer.get(peer)) is not None:
         if given not in (None, known):
@@ -228,8 +233,8 @@ async def _add_local_peer(change: _MemberAndFileChange, found: GroupMembers, add
         raise WrongCall(f"{cluster.folder / name} exists, but group {change.gid} has no such peer: move it elsewhere")
     found = await change.add(found, address)
     settings, at = change.planned_manifest(found, own).settings(cluster.folder, change.gid, change.peer), None
-    if not PeerProcess(name, cluster.folder).is_running() and not _has_disk(settings):
-        refuse_foreign(settings)
+    if not PeerProcess(name, cluster.folder).is_running() and not _has_data_of_own_incarnation(settings):
+        refuse_foreign_directory(settings)
         settings, at = await change.admit(found, settings)
     async with change.lock_files(found.commit if at is None else at.index) as found:
         manifest = change.planned_manifest(change.require_member(found), own)
@@ -242,8 +247,8 @@ async def _add_local_peer(change: _MemberAndFileChange, found: GroupMembers, add
     return found
 
 
-def _has_disk(settings: PeerSettings) -> bool:
-    return (settings.directory / "log").exists() and own_incarnation(settings) == settings.incarnation
+def _has_data_of_own_incarnation(settings: PeerSettings) -> bool:
+    return (settings.directory / "log").exists() and read_disk_incarnation(settings) == settings.incarnation
 
 
 # --- remove ----------------------------------------------------------------------------------------------------------
@@ -252,7 +257,7 @@ def _has_disk(settings: PeerSettings) -> bool:
 async def remove_peer(cluster: LocalCluster, name: str) -> None:
     """Remove a peer from its group, whether it is running or not. A running peer exits. If `shardkv up` runs the
     cluster, its directory is kept as NAME.removed. Raises the same errors as `add_peer`."""
-    async with _open_change(cluster, name) as change:
+    async with _open_member_change(cluster, name) as change:
         found = await change.members()
         if not _is_removed(found, change.peer):
             await _wait_until_discoverable(change, found)
@@ -279,7 +284,11 @@ async def _cluster_knows_group_addresses(change: _MemberAndFileChange, addresses
             routing = await change.remote.controllers.routing(deadline_s=DISCOVERY_TIMEOUT_S / 5)
             return set(addresses) <= set(routing.addresses.get(change.gid, addresses))
         return False
-    return all(set(addresses) <= set(row["controllers"]) for row in running(await change.remote.peers()) if row["gid"])
+    return all(
+        set(addresses) <= set(row["controllers"])
+        for row in running_peer_rows(await change.remote.peers())
+        if row["gid"]
+    )
 
 
 # --- a majority without the peer -------------------------------------------------------------------------------------
@@ -313,7 +322,7 @@ def _quorum_warning_without_peer(group: GroupHealth, peer: int) -> str:
         return ""
     if refusal := next((row["denied"] for row in group.members if row["denied"]), ""):  # they may work all the same
         return _unknown_majority_text(group.gid, peer, refusal)
-    if all(row["peer"] != peer for row in running(group.members)):
+    if all(row["peer"] != peer for row in running_peer_rows(group.members)):
         return ""
     return _no_majority_text(group, peer)
 

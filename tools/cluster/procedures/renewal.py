@@ -16,7 +16,7 @@ from pathlib import Path
 
 import trio
 
-from shardkv.ctrler.first_change import is_renewed, renewed_incarnation
+from shardkv.ctrler.first_change import is_renewed_incarnation, renewed_incarnation
 from shardkv.errors import Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, settings_file
@@ -25,7 +25,12 @@ from shardkv.raftlog.types import FIRST_LEVEL, MAX_INCARNATION_DISTANCE
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
-from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, set_aside, set_aside_path
+from shardkv.tools.cluster.files.peer_directory import (
+    read_disk_incarnation,
+    refuse_foreign_directory,
+    set_aside,
+    set_aside_path,
+)
 from shardkv.tools.cluster.files.setting_table import MAX_JSON_INTEGER
 from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
@@ -51,7 +56,7 @@ from shardkv.tools.cluster.procedures.added_peer_files import (
     write_new_peer_settings,
 )
 from shardkv.tools.cluster.processes import has_data
-from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 from shardkv.tools.cluster.remote.running import open_cluster
 
 OLD_CONTROLLERS_TIMEOUT_S = 3.0
@@ -103,10 +108,10 @@ async def renew_controllers(
         await last_check()
         manifest = cluster.manifest
         if not manifest.local:
-            return await _renew_files(cluster.folder, manifest, tuple(addresses))
+            return await _renew_controller_files(cluster.folder, manifest, tuple(addresses))
         if addresses:
             raise WrongCall("--ctrl is for a cluster of `shardkv init`")
-        await _renew_local(cluster, manifest.with_group(0, _with_new_incarnations(manifest.groups[0])))
+        await _renew_local_controllers(cluster, manifest.with_group(0, _with_new_incarnations(manifest.groups[0])))
     await start_controllers(cluster)
     return []
 
@@ -134,7 +139,7 @@ def _level_in_directories(directories: Iterable[Path]) -> int:
     return level
 
 
-async def _renew_local(cluster: LocalCluster, manifest: Manifest) -> None:
+async def _renew_local_controllers(cluster: LocalCluster, manifest: Manifest) -> None:
     folder = cluster.folder
     if not manifest.published:
         raise ClusterError(f"{folder}: its first `shardkv up` has not finished: run it again")
@@ -161,11 +166,11 @@ async def start_controllers(cluster: LocalCluster) -> None:
 def _check_dirs_can_be_set_aside(controllers: Sequence[PeerSettings]) -> None:
     """Raise `CannotOpen` early if the directory of one of the `controllers` could not be set aside."""
     for settings in controllers:
-        refuse_foreign(settings)
+        refuse_foreign_directory(settings)
         set_aside_path(settings.directory)
 
 
-async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, ...]) -> list[Path]:
+async def _renew_controller_files(folder: Path, manifest: Manifest, addresses: tuple[str, ...]) -> list[Path]:
     """Write the files of the controllers. If they move, also correct those of other peers that are in this folder."""
     async with open_cluster(manifest) as remote:
         # Only a peer that has answered has a role.
@@ -187,7 +192,7 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
         [_highest_level_of_peers([*controllers, *others], without_file), *(status["level"] for status in living)]
     )
     # `cluster.toml` may be old, so a controller's own file or disk may have a later incarnation.
-    incarnations = [max(peer.incarnation, own_incarnation(peer) or 0) for peer in controllers]
+    incarnations = [max(peer.incarnation, read_disk_incarnation(peer) or 0) for peer in controllers]
     manifest = manifest.with_group(
         0, _with_new_incarnations(manifest.groups[0], [*old.groups[0].incarnations, *incarnations])
     )
@@ -254,7 +259,7 @@ async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], add
         {at: at for at in (*manifest.controllers, *addresses)},
         trio.current_time() + EXIT_AFTER_SIGNAL_TIMEOUT_S,
     )
-    async with network(manifest.cluster, manifest.token) as rpc:
+    async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
         while True:
             running = [one.name for one in here if has_owner(one.directory / "state", strict=True)]
             # A shard group's peer may have one of the old addresses by now.
@@ -271,6 +276,6 @@ def record_repair_in_manifest(folder: Path, retired: Collection[int]) -> None:
     retired. `up` and `status` then leave them out."""
     manifest = need_manifest(folder)
     groups = {gid: replace(group, active=False) if gid in retired else group for gid, group in manifest.groups.items()}
-    groups[0] = replace(groups[0], created=groups[0].created or is_renewed(groups[0].incarnations[0]))
+    groups[0] = replace(groups[0], created=groups[0].created or is_renewed_incarnation(groups[0].incarnations[0]))
     if groups != manifest.groups:
         write_manifest(folder, replace(manifest, groups=groups))

@@ -38,7 +38,12 @@ from shardkv.raftlog.types import LogId
 from shardkv.shell import command
 from shardkv.store.directory import has_owner, make_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, explain_outcome_on_interrupt
-from shardkv.tools.cluster.files.peer_directory import own_incarnation, refuse_foreign, set_aside, set_aside_path
+from shardkv.tools.cluster.files.peer_directory import (
+    read_disk_incarnation,
+    refuse_foreign_directory,
+    set_aside,
+    set_aside_path,
+)
 from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
     Manifest,
@@ -48,12 +53,12 @@ from shardkv.tools.cluster.files.settings import (
     write_peer_settings,
 )
 from shardkv.tools.cluster.local import LocalCluster, UpReport
-from shardkv.tools.cluster.procedures.added_peer_files import with_group
+from shardkv.tools.cluster.procedures.added_peer_files import with_group_members
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     fetch_file_rescue_message,
     leader_among,
-    network,
+    open_rpc_client,
     request_disk_replacement,
 )
 from shardkv.tools.cluster.remote.refresh import merge_members
@@ -93,14 +98,14 @@ async def replace_peer(
             if local:  # a mistake in a file raises now, before the group is asked
                 cluster.manifest.write_settings(cluster.folder, settings.gid, cluster.routes)
         listed = cluster.addresses().values() if manifest is not None and manifest.cluster == settings.cluster else ()
-        fate, old = OUTCOME_UNKNOWN_MESSAGE, own_incarnation(settings)
-        async with network(settings.cluster, _token_of_caller(manifest, settings)) as rpc:
+        fate, old = OUTCOME_UNKNOWN_MESSAGE, read_disk_incarnation(settings)
+        async with open_rpc_client(settings.cluster, _token_of_caller(manifest, settings)) as rpc:
             settings, at = await negotiate_incarnation(
                 rpc, settings, [*settings.controllers, *listed], limit_s, cluster.tell, f"; {fate}"
             )
         fate = f"the group has given up the old disk of {name}: run this command again"
         async with cluster._wait_for_lock() if local else nullcontext():
-            if own_incarnation(read(name)) not in (old, None):
+            if read_disk_incarnation(read(name)) not in (old, None):
                 raise ClusterError(f"{name} has got another disk meanwhile, which stays: see `shardkv status`")
             _require_stopped_and_dir_movable(cluster, settings, local, f"; {fate}")
             _create_new_disk(cluster, read_manifest(cluster.folder), settings, at)
@@ -130,7 +135,7 @@ def disk_creation_lock(cluster: LocalCluster, name: str) -> AbstractContextManag
 async def _refuse_if_saving_deleted_files(settings: PeerSettings) -> None:
     """Raise if the peer is saving its deleted files. Ending it, or renaming its directory, may destroy the last
     copy."""
-    async with network(settings.cluster, settings.secret) as rpc:
+    async with open_rpc_client(settings.cluster, settings.secret) as rpc:
         why = await fetch_file_rescue_message(rpc, address_text(settings.peers[settings.peer]))
     if why:
         raise WrongCall(f"{settings.name} still runs: {why}. Run this command again when the peer has exited by itself")
@@ -146,7 +151,7 @@ def _require_stopped_and_dir_movable(
     if has_owner(settings.directory / "log", strict=True) or is_ours:
         kill = command("shardkv peer kill", name, dir=cluster._as_given)
         raise WrongCall(f"{name} runs: end it first" + (f" (`{kill}`)" if is_ours else "") + then)
-    refuse_foreign(settings)
+    refuse_foreign_directory(settings)
     set_aside_path(settings.directory)
 
 
@@ -179,7 +184,7 @@ async def with_current_members(rpc: RpcClient, settings: PeerSettings, seeds: Se
         raise WrongCall(f"{settings.name} was removed from its group: `shardkv peer add` adds a peer with a new number")
     if found is None or settings.peer not in found.membership.peers:
         return settings
-    return with_group(settings, merge_members(found, listed, {settings.peer: listed[settings.peer]}))
+    return with_group_members(settings, merge_members(found, listed, {settings.peer: listed[settings.peer]}))
 
 
 async def negotiate_incarnation(

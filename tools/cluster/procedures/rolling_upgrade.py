@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import trio
 
-from shardkv.ctrler.api import CHANGE_DEADLINE_S, overview, upgrade_cluster_level
+from shardkv.ctrler.api import CHANGE_DEADLINE_S, fetch_overview, upgrade_cluster_level
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.first_format import old_directory_advice
 from shardkv.places import settings_file
@@ -22,7 +22,7 @@ from shardkv.store.engine import FormatMismatch
 from shardkv.tools.cluster.files.settings import Manifest, read_settings
 from shardkv.tools.cluster.files.stored_level import committed_level
 from shardkv.tools.cluster.processes import has_data
-from shardkv.tools.cluster.remote.peer_calls import PeerRow, group_feature_levels, running
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, group_feature_levels, running_peer_rows
 from shardkv.tools.cluster.remote.running import RunningCluster
 
 FOLLOWER_LEVEL_TIMEOUT_S = 5.0
@@ -48,14 +48,14 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
     rows = await cluster.serving_peers()
     levels = group_feature_levels(rows)
     if levels.get(0, 0) >= HIGHEST_LEVEL and (
-        old := [row for row in running(rows) if row["level_max"] < HIGHEST_LEVEL]
+        old := [row for row in running_peer_rows(rows) if row["level_max"] < HIGHEST_LEVEL]
     ):
         raise NotUpgraded(
             f"the cluster is at level {levels[0]}, but {_blocking_peers_text(old)}: restart it with the new one"
         )
     if (
         all(levels.get(row["gid"], 0) >= HIGHEST_LEVEL for row in rows)
-        and not (await overview(cluster.controllers)).groups_without_identity
+        and not (await fetch_overview(cluster.controllers)).groups_without_identity
     ):
         return UpgradeResult(levels[0], raised=False, unchecked=_blocking_peers_text(rows))
     if obstacles := _blocking_peers_text(rows):
@@ -73,7 +73,7 @@ async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> U
             raise Refused(f"{refused}. Nothing was changed") from refused
         raise NotUpgraded(f"not finished: {refused}") from refused
     with trio.move_on_after(FOLLOWER_LEVEL_TIMEOUT_S):
-        while any(row["level"] < HIGHEST_LEVEL for row in running(await cluster.serving_peers())):
+        while any(row["level"] < HIGHEST_LEVEL for row in running_peer_rows(await cluster.serving_peers())):
             await trio.sleep(0.05)
     return UpgradeResult(HIGHEST_LEVEL, raised=True)
 

@@ -17,7 +17,7 @@ import trio
 from shardkv.client.router import Routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, ControllerClient, RequestState
-from shardkv.ctrler.refusals import cancelled_text, is_cancelled_refusal
+from shardkv.ctrler.refusals import format_cancelled_refusal, is_cancelled_refusal
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, flatten_exception_group
 from shardkv.shell import command
 
@@ -163,7 +163,7 @@ async def _wait_for_change(goal: Goal, num: int, deadline_s: float) -> int:
         (past,) = await goal.client.history(num, num, deadline_s=None)
         _, _, why = await goal.client.request_state(past.request, deadline_s=None)
         if not goal.holds_in(past.config) or (why and goal.addresses):  # a cancelled join may have moved some shards
-            raise Refused(why or cancelled_text(num, ""))
+            raise Refused(why or format_cancelled_refusal(num, ""))
         return num
     raise _still_running_error(num)
 

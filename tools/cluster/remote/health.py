@@ -22,7 +22,7 @@ from shardkv.peer.status import (
     Problem,
     further_failures_tolerated,
 )
-from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, running, state_word
+from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, display_state, running_peer_rows
 from shardkv.tools.cluster.remote.unfinished import OperatorStep
 
 PROBLEMS_THAT_STILL_VOTE = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS, Problem.REFUSING})
@@ -60,7 +60,7 @@ class GroupHealth:
     @property
     def refused(self) -> int:
         """How many members could not be asked, because a handshake was refused. They may work all the same."""
-        return sum(state_word(row) == "refused" for row in self.members)
+        return sum(display_state(row) == "refused" for row in self.members)
 
     @property
     def working(self) -> frozenset[int]:
@@ -70,14 +70,14 @@ class GroupHealth:
     @property
     def is_down(self) -> bool:
         """Whether no majority of the voters answers, and no handshake was refused."""
-        return not self.refused and not _is_majority(running(self.rows), self.voters)
+        return not self.refused and not _is_majority(running_peer_rows(self.rows), self.voters)
 
     @property
     def blocking(self) -> list[str]:
         """The names of the recovering voters that prevent an election, because the other voters are too few to elect
         the leader that would heal them. It is empty unless all members answer: an absent member may be the only one
         that has all writes, or that knows of its own promotion."""
-        answering = running(self.members)
+        answering = running_peer_rows(self.members)
         names = [row["name"] for row in answering if row["peer"] in self.voters and row["mode"] == "recovering"]
         is_stuck = (
             self.leader is None and further_failures_tolerated(len(self.voters), len(self.voters) - len(names)) < 0
@@ -92,7 +92,7 @@ class GroupHealth:
     def is_stateless(self, lost: Container[str]) -> bool:
         """Return whether the group's peers are waiting for a snapshot that none of them can send. The peers named in
         `lost` cannot start, so they cannot help."""
-        waiting = {row["name"] for row in running(self.members) if row.get("needs_snapshot")}
+        waiting = {row["name"] for row in running_peer_rows(self.members) if row.get("needs_snapshot")}
         return bool(waiting) and all(row["name"] in waiting or row["name"] in lost for row in self.members)
 
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
@@ -102,7 +102,7 @@ class GroupHealth:
 
     def may_settle(self) -> bool:
         """Return whether the group has a problem that may go away by itself shortly, such as a running election."""
-        if self.leader is None and _is_majority(running(self.rows), self.voters):
+        if self.leader is None and _is_majority(running_peer_rows(self.rows), self.voters):
             return True
         return any(found.keys() - ABSENT_PEER_PROBLEMS for found in self.problems.values())
 
@@ -119,7 +119,7 @@ def reported_members(rows: Iterable[PeerRow], listed: Iterable[int]) -> list[Mem
     def recency(row: AnsweredRow) -> tuple[int, ...]:
         return row["last"][0], row["role"] == "leader", row["last"][1], row["mode"] != "recovering"
 
-    best = max((row for row in running(rows) if row.get("members")), key=recency, default=None)
+    best = max((row for row in running_peer_rows(rows) if row.get("members")), key=recency, default=None)
     if best is None:
         return None
     reported = [Member(*member[:3]) for member in best["members"]]
@@ -139,7 +139,7 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
     reported = reported_members(rows, listed) or [Member(peer, True, None) for peer in listed]
     voters = frozenset(member.peer for member in reported if member.votes) & {row["peer"] for row in members}
     learners = frozenset(member.peer for member in reported if not member.votes)
-    answering = running(members)
+    answering = running_peer_rows(members)
     leader = max((row for row in answering if row["role"] == "leader"), key=lambda row: row["term"], default=None)
     if not _is_majority(answering, voters):
         leader = None
@@ -268,7 +268,7 @@ class Health:
     def election_s(self) -> float:
         """Return how much longer than usual an election may take with the peers' settings: twice the longest randomized
         timeout. That also covers the time in which a restarted peer does not vote."""
-        return 4 * max((row.get("election_timeout_ms", 0) for row in running(self.rows)), default=0) / 1000
+        return 4 * max((row.get("election_timeout_ms", 0) for row in running_peer_rows(self.rows)), default=0) / 1000
 
     def may_settle(self) -> bool:
         """Return whether a problem may go away by itself shortly: an election may be running, a shard may be moving, or

@@ -1,7 +1,7 @@
 """Calls about peers: their state, the leader of a group, a replacement, a shutdown. `shardkv.peer.admin` answers them.
 
-Most calls take an `RpcClient`, which `network` opens. An address is `host:port`. `controller_client` makes the client
-for the controllers.
+Most calls take an `RpcClient`, which `open_rpc_client` opens. An address is `host:port`. `controller_client` makes the
+client for the controllers.
 """
 
 from __future__ import annotations
@@ -87,19 +87,19 @@ def with_absent_shards(shards: Sequence[list[Any]]) -> list[list[Any]]:
     ]
 
 
-def state_word(row: Mapping[str, Any]) -> str:
+def display_state(row: Mapping[str, Any]) -> str:
     """Return the word that shows a peer's `state` to people, which is "refused" for a silent peer with a refused
     handshake. Programs read `denied` instead."""
     return "refused" if row.get("denied") and row["state"] == "silent" else str(row["state"])
 
 
-def running(rows: Iterable[PeerRow]) -> list[AnsweredRow]:
+def running_peer_rows(rows: Iterable[PeerRow]) -> list[AnsweredRow]:
     """Return the rows of the peers that are running and have answered."""
     return [row for row in rows if "role" in row and row["state"] == "running"]
 
 
 @asynccontextmanager
-async def network(cluster: bytes, token: Token | None) -> AsyncIterator[RpcClient]:
+async def open_rpc_client(cluster: bytes, token: Token | None) -> AsyncIterator[RpcClient]:
     """Open a TCP RPC client for the peers of the cluster with the id `cluster`, authenticated with `token`."""
     from shardkv.raftlog.net.tcp_client import TcpRpcClient
 
@@ -136,7 +136,7 @@ async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float, *
 async def peer_status(rpc: RpcClient, address: str, timeout_s: float = STATUS_TIMEOUT_S) -> PeerStatus | None:
     """Fetch the status of the peer at `address`. Return None if it does not answer, or rejects the token."""
     with suppress(CallFailed):
-        return await _status(rpc, address, timeout_s)
+        return await _fetch_status(rpc, address, timeout_s)
     return None
 
 
@@ -144,14 +144,14 @@ async def fetch_file_rescue_message(rpc: RpcClient, address: str) -> str:
     """Return the message of the peer at `address` if it is saving its deleted files (`shardkv.peer.rescue`), or else
     ""."""
     try:
-        await _status(rpc, address, STATUS_TIMEOUT_S)
+        await _fetch_status(rpc, address, STATUS_TIMEOUT_S)
     except CallFailed as failed:
         if isinstance(failed, _PeerIsEmpty) and failed.peer.state is Problem.RESCUING:
             return failed.peer.why
     return ""
 
 
-async def _status(rpc: RpcClient, address: str, timeout_s: float, *, held: bool = False) -> PeerStatus | None:
+async def _fetch_status(rpc: RpcClient, address: str, timeout_s: float, *, held: bool = False) -> PeerStatus | None:
     return decode_status(await _ask(rpc, address, Method.PEER_STATUS, timeout_s, *[True] * held))
 
 
@@ -159,7 +159,7 @@ async def wait_until_token_accepted(token: Token, addresses: Iterable[str]) -> N
     """Wait, at most `TOKEN_PROPAGATION_TIMEOUT_S`, until the peers at `addresses` accept the new `token`. Peers that do
     not answer are skipped."""
     with trio.move_on_after(TOKEN_PROPAGATION_TIMEOUT_S):
-        async with network(b"", token) as rpc:
+        async with open_rpc_client(b"", token) as rpc:
             for address in addresses:
                 while await _is_denied(rpc, address):
                     await trio.sleep(0.1)
@@ -196,7 +196,7 @@ async def peer_statuses(
 
     async def ask(name: str, address: str) -> None:
         try:
-            if (status := await _status(rpc, address, timeout_s, held=held)) is not None:
+            if (status := await _fetch_status(rpc, address, timeout_s, held=held)) is not None:
                 found[name] = status
         except TurnedAway as refusal:
             reasons[name] = str(refusal)
@@ -216,7 +216,7 @@ async def peer_statuses(
 
 def group_feature_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
     """Return the feature level of each group that has an answering peer in `rows`. Group 0's level is the cluster's."""
-    answering = running(rows)
+    answering = running_peer_rows(rows)
     return {
         gid: max(row["level"] for row in answering if row["gid"] == gid) for gid in {row["gid"] for row in answering}
     }

@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING
 import trio
 
 from shardkv.peer.members import GroupMembers, find_members
-from shardkv.places import MANIFEST_FILE, PEER_PREFIX
+from shardkv.places import MANIFEST_FILE, PEER_NAME_PREFIX
 from shardkv.tools.cluster.files.manifest import GroupSpec, Manifest, need_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.cluster.remote.peer_calls import network, running
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, running_peer_rows
 from shardkv.tools.cluster.remote.running import open_cluster
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
 
 
-async def current_addresses(manifest: Manifest, gid: int) -> tuple[str, ...]:
+async def fetch_group_addresses(manifest: Manifest, gid: int) -> tuple[str, ...]:
     """Return the current addresses of group `gid` for its join, by asking the peers listed in `manifest`. The
     controllers are not asked, because they may know another group with this number."""
     listed = manifest.groups[gid]
-    async with network(manifest.cluster, manifest.token) as rpc:
+    async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
         found = await find_members(rpc, gid, listed.addresses)
     return (listed if found is None else merge_members(found, listed.address_by_peer)).addresses
 
@@ -46,7 +46,7 @@ def refuse_files_of_unlisted_group(folder: Path, manifest: Manifest, gid: int) -
     """Raise `SettingsError` if `folder` has files of a group `gid` that `cluster.toml` does not list. Call this before
     creating a group."""
     if gid not in manifest.groups:
-        for path in sorted(folder.glob(f"{PEER_PREFIX}{gid}-*")):
+        for path in sorted(folder.glob(f"{PEER_NAME_PREFIX}{gid}-*")):
             if path.suffix == ".toml" or (path / "log").exists():
                 raise SettingsError(
                     f"{path} exists, but {MANIFEST_FILE} has no group {gid}: put the newest {MANIFEST_FILE} back, or take "
@@ -71,7 +71,7 @@ async def refresh_manifest(folder: Path) -> Routing | None:
     async with open_cluster(manifest) as cluster:
         if (search := await cluster.search(0)).view is None:
             return None
-        routing, controllers = search.view.routing, [row["address"] for row in running(search.rows(0))]
+        routing, controllers = search.view.routing, [row["address"] for row in running_peer_rows(search.rows(0))]
         async with trio.open_nursery() as nursery:
             for gid, there in {**routing.addresses, 0: controllers}.items():
                 nursery.start_soon(ask, gid, there)

@@ -20,7 +20,7 @@ from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.manifest import Manifest
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
-from shardkv.tools.cluster.remote.peer_calls import PeerRow, network, peer_statuses, request_peer_shutdown
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, open_rpc_client, peer_statuses, request_peer_shutdown
 from shardkv.tools.cluster.remote.search import PeerSearch
 
 CONTROLLERS_TIMEOUT_S = 5.0
@@ -31,7 +31,7 @@ CONTROLLERS_TIMEOUT_S = 5.0
 async def open_cluster(where: KnownPeers | Manifest) -> AsyncIterator[RunningCluster]:
     """Open a TCP client for the cluster that `where` describes, and yield it as a `RunningCluster`. Nothing is sent
     before the first query."""
-    async with network(where.cluster, where.token) as rpc:
+    async with open_rpc_client(where.cluster, where.token) as rpc:
         yield RunningCluster(rpc, KnownPeers.of(where) if isinstance(where, Manifest) else where)
 
 

@@ -15,7 +15,7 @@ import trio
 from shardkv.client.router import Routing
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
-from shardkv.peer.members import GroupMembers, members_at
+from shardkv.peer.members import GroupMembers, ask_peers_for_members
 from shardkv.peer.status import DisklessPeerStatus, PeerStatus
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.remote.health import judge_group, reported_members
@@ -26,7 +26,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
     controller_client,
     peer_row,
     peer_statuses,
-    running,
+    running_peer_rows,
 )
 
 ROUTING_TIMEOUT_S = 2.0
@@ -46,7 +46,7 @@ class ControllerView(NamedTuple):
 
 async def fetch_controller_view(client: api.ControllerClient, deadline_s: float) -> ControllerView:
     """Fetch the routing and the overview from the controllers. Raises `Unavailable`."""
-    routing, overview = await client.routing(deadline_s=deadline_s), await api.overview(client, deadline_s)
+    routing, overview = await client.routing(deadline_s=deadline_s), await api.fetch_overview(client, deadline_s)
     known = {gid: tuple(peers.values()) for gid, peers in overview.peers.items()} | dict(routing.addresses)
     return ControllerView(client, routing, overview, {gid: there for gid, there in known.items() if gid})
 
@@ -141,7 +141,7 @@ class PeerSearch:
 
     async def _ask_controllers(self) -> None:
         group = judge_group(0, self.rows(0))
-        addresses = [*dict.fromkeys(row["address"] for row in (group.leader, *running(group.rows)) if row)]
+        addresses = [*dict.fromkeys(row["address"] for row in (group.leader, *running_peer_rows(group.rows)) if row)]
         if group.leader is not None or (addresses and not self._quick and not group.is_down):
             with suppress(Unavailable):
                 self.view = await fetch_controller_view(
@@ -161,7 +161,7 @@ class PeerSearch:
         Return whether any peer had to be asked."""
 
         async def ask(at: tuple[int, str]) -> None:
-            self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], STATUS_TIMEOUT_S)).get(at[1])
+            self._committed[at] = (await ask_peers_for_members(self._rpc, at[0], [at[1]], STATUS_TIMEOUT_S)).get(at[1])
 
         new = [at for at in map(self._most_committed_peer, gids) if at[1] and at not in self._committed]
         async with trio.open_nursery() as nursery:

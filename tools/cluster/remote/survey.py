@@ -17,7 +17,7 @@ import trio
 
 from shardkv.client.api import make_client
 from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.ctrler import api
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import KvError, Unavailable
@@ -25,17 +25,22 @@ from shardkv.peer.status import PROBLEM_GRACE_PERIOD_S, PeerStatus
 from shardkv.places import peer_name
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group, unserved_shards
-from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, running, state_word
+from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, display_state, running_peer_rows
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_TIMEOUT_S, ControllerView, fetch_controller_view
-from shardkv.tools.cluster.remote.unfinished import OperatorStep, Situation, gid_from_peer_name, pending_operator_steps
+from shardkv.tools.cluster.remote.unfinished import (
+    ClusterSituation,
+    OperatorStep,
+    gid_from_peer_name,
+    pending_operator_steps,
+)
 from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 
 FIRST_POLL_BACKOFF_S = 0.1
 """The pause between the first two polls. It doubles after each poll, up to half of `STATUS_TIMEOUT_S`."""
 
 
-async def survey(cluster: RunningCluster, situation: Situation) -> Health:
+async def survey(cluster: RunningCluster, situation: ClusterSituation) -> Health:
     """Poll the cluster and return its health. `situation` is what its directory shows. Raises the errors of
     `PeerSearch.require_answer`."""
     health = await _poll_until_settled(cluster, situation)
@@ -43,7 +48,9 @@ async def survey(cluster: RunningCluster, situation: Situation) -> Health:
     return await _probe_shard_reads(cluster.rpc, found if cluster.known.seeds else cluster.known.contacts, health)
 
 
-async def operator_steps_after_up(cluster: RunningCluster, situation: Situation, *, is_up: bool) -> list[OperatorStep]:
+async def operator_steps_after_up(
+    cluster: RunningCluster, situation: ClusterSituation, *, is_up: bool
+) -> list[OperatorStep]:
     """Return the steps that are left for the operator after `shardkv up`. `is_up` says that every group has a leader.
     Only the controllers are asked, unless they do not answer."""
     with suppress(KvError):  # then only the directory's information is used
@@ -68,7 +75,7 @@ async def survey_group(cluster: RunningCluster, gid: int) -> GroupHealth:
     """Return the health of group `gid`, without waiting for other groups to settle. `GroupHealth.survives` then says
     whether it can do without a peer. Raises `Unavailable` if neither the directory nor the controllers know the group.
     """
-    groups = (await _poll_until_settled(cluster, Situation(), gid)).groups
+    groups = (await _poll_until_settled(cluster, ClusterSituation(), gid)).groups
     if gid not in groups:
         raise Unavailable(f"no peer of group {gid} is known")
     return groups[gid]
@@ -102,17 +109,19 @@ async def _probe_shard_reads(rpc: RpcClient, controllers: Sequence[str], health:
     async def read_group(gid: int) -> None:
         """Read the served shards of group `gid` concurrently, so that they share frames."""
         served = [shard for shard in routing.current.shards_of(gid) if shard not in health.unserved]
-        unreadable.update({shard: str(error) for shard, error in (await call_each(served, read)).items() if error})
+        unreadable.update(
+            {shard: str(error) for shard, error in (await call_each_concurrently(served, read)).items() if error}
+        )
 
     unreadable: dict[int, str] = {}
-    await call_each(routing.current.groups, read_group)
+    await call_each_concurrently(routing.current.groups, read_group)
     unserved = health.unserved | {shard: routing.current.shards[shard] for shard in unreadable}
     return replace(health, unserved=dict(sorted(unserved.items())), unreadable=unreadable)
 
 
-async def _with_controller_view(situation: Situation, view: ControllerView) -> Situation:
+async def _with_controller_view(situation: ClusterSituation, view: ControllerView) -> ClusterSituation:
     """Return `situation` extended with what the controllers know. Raises `Unavailable`."""
-    made, retired = await api.repairs(view.client, ROUTING_TIMEOUT_S)
+    made, retired = await api.fetch_repairs(view.client, ROUTING_TIMEOUT_S)
     status = await view.client.status(deadline_s=ROUTING_TIMEOUT_S) if retired & view.routing.addresses.keys() else {}
     return replace(
         situation,
@@ -121,12 +130,14 @@ async def _with_controller_view(situation: Situation, view: ControllerView) -> S
         members=frozenset(view.routing.addresses),
         left_out=Repairs(made=tuple(made)).left_out,
         retired=frozenset(retired),
-        recoveries=[UnfinishedRecoveryRequest.of(one.asked) for one in api.recoveries_in(status) if not one.done],
+        recoveries=[
+            UnfinishedRecoveryRequest.of(one.asked) for one in api.recoveries_in_status(status) if not one.done
+        ],
         nameless=view.overview.groups_without_identity,
     )
 
 
-async def _poll_until_settled(cluster: RunningCluster, situation: Situation, only: int | None = None) -> Health:
+async def _poll_until_settled(cluster: RunningCluster, situation: ClusterSituation, only: int | None = None) -> Health:
     """Poll the cluster until no transient problem is left, or for about `PROBLEM_GRACE_PERIOD_S` plus
     `Health.election_s`, and return its health. With `only`, wait just for that group.
 
@@ -154,7 +165,7 @@ async def _poll_until_settled(cluster: RunningCluster, situation: Situation, onl
         pause_s = min(2 * pause_s, STATUS_TIMEOUT_S / 2)
 
 
-async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mapping[int, int]) -> Health:
+async def _poll_once(cluster: RunningCluster, situation: ClusterSituation, goals: Mapping[int, int]) -> Health:
     """Ask every peer once, and return the cluster's health. `goals` has, by gid, the log index that followers must have
     applied."""
     found, retired = await cluster.search(quick=True), cluster.known.retired
@@ -165,18 +176,18 @@ async def _poll_once(cluster: RunningCluster, situation: Situation, goals: Mappi
             routing, situation = found.view.routing, await _with_controller_view(situation, found.view)
     groups = {gid: judge_group(gid, found.rows(gid), goals.get(gid)) for gid in found.gids}
     known = routing is not None and routing.current.num > 0
-    silent = {gid for gid, group in groups.items() if all(state_word(row) == "silent" for row in group.rows)}
+    silent = {gid for gid, group in groups.items() if all(display_state(row) == "silent" for row in group.rows)}
     idle = groups.keys() - {0, *found.answers, *(found.view.groups if found.view else ())}
     unused = frozenset(gid for gid in idle if not groups[gid].members or (gid in silent and (known or gid in retired)))
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
     health = replace(health, unresolved=found.unresolved, errors=situation.errors)
-    return replace(health, steps=pending_operator_steps(_complete_situation(situation, health, retired, found.old)))
+    return replace(health, steps=pending_operator_steps(_with_health_states(situation, health, retired, found.old)))
 
 
-def _complete_situation(
-    situation: Situation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]
-) -> Situation:
+def _with_health_states(
+    situation: ClusterSituation, health: Health, retired: frozenset[int], old: Mapping[str, PeerStatus]
+) -> ClusterSituation:
     """Return the situation that the directory and the controllers describe, extended with what the peers' statuses in
     `health` show.
 
@@ -190,7 +201,9 @@ def _complete_situation(
     return _with_peer_states(_with_group_states(situation, health, wanted), health, old)
 
 
-def _with_group_states(situation: Situation, health: Health, groups: Mapping[int, GroupHealth]) -> Situation:
+def _with_group_states(
+    situation: ClusterSituation, health: Health, groups: Mapping[int, GroupHealth]
+) -> ClusterSituation:
     """Add which of the `groups` that should run have a leader, are only stopped, or may be lost."""
     down = frozenset(gid for gid, group in groups.items() if group.is_down)
     with_dead_peers = {gid for gid in down if _has_dead_peer(groups[gid])}
@@ -242,9 +255,9 @@ def _serves_a_shard(status: PeerStatus) -> bool:
     return any(shard[1] == "serving" for shard in status["shards"])
 
 
-def _with_peer_states(situation: Situation, health: Health, old: Mapping[str, PeerStatus]) -> Situation:
+def _with_peer_states(situation: ClusterSituation, health: Health, old: Mapping[str, PeerStatus]) -> ClusterSituation:
     """Add which peers run, which wait without a disk, and which answer though they were given up."""
-    answering = running(row for group in health.groups.values() for row in group.rows)
+    answering = running_peer_rows(row for group in health.groups.values() for row in group.rows)
     empty = [row for row in health.rows if row["state"] == "empty"]
     # Only shard groups count: the controllers (group 0) are never members of a configuration.
     serving_groups = {row["gid"] for row in answering if row["gid"] and _serves_a_shard(row)}

@@ -1,8 +1,8 @@
 """Advice for the operator: what is unfinished in a cluster, and which commands to run next. `status`, `up` and
 `inspect` all take their advice from here.
 
-Each of them fills a `Situation` with what it can see: from the peers that answer, from the directory, or from the
-disks.
+Each of them fills a `ClusterSituation` with what it can see: from the peers that answer, from the directory, or from
+the disks.
 
 **The rule**: the commands can be run as they are, in their order. Only a word in capitals must be replaced. None has
 `--yes`, and none that gives something up comes without its condition.
@@ -17,14 +17,14 @@ from typing import NamedTuple
 
 from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.places import InitialDataSource, parse_peer_name, read_remaining_keys_advice, settings_file
-from shardkv.shell import Word, command
+from shardkv.shell import CommandArgument, command
 from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 
 NEW_ADDRESS_PLACEHOLDER = "HOST:PORT"
 
 
 @dataclass(frozen=True)
-class Situation:
+class ClusterSituation:
     """Everything known about a cluster that the advice for its operator depends on. Groups are identified by gid, and
     the controllers are group 0."""
 
@@ -123,7 +123,7 @@ class OperatorStep(NamedTuple):
         return f"{self.text}: {self.advice}" if self.commands else self.text
 
 
-def pending_operator_steps(situation: Situation) -> list[OperatorStep]:
+def pending_operator_steps(situation: ClusterSituation) -> list[OperatorStep]:
     """List what is unfinished, in the order in which it should be done. Later steps may show only when these are
     done."""
     steps = []
@@ -143,7 +143,7 @@ def pending_operator_steps(situation: Situation) -> list[OperatorStep]:
         if gid_from_peer_name(name) not in situation.retired:  # those must stay off
             text = f"files of {name} were deleted or replaced. {put_back_advice(copy)}"
             steps.append(OperatorStep("rescued", text, is_due=False))
-    if (first := _initial_data_advice(situation)) is not None:
+    if (first := _unfinished_initial_data_advice(situation)) is not None:
         return [*steps, first]
     if situation.unresolved:
         text = (
@@ -157,12 +157,12 @@ def pending_operator_steps(situation: Situation) -> list[OperatorStep]:
     steps += _restart_steps(situation)
     steps += _lost_log_advice(situation)
     steps += _empty_peer_steps(situation)
-    if (procedure := _next_repair(situation) or _upgrade_advice(situation)) is not None:
+    if (procedure := _next_repair_step(situation) or _upgrade_advice(situation)) is not None:
         steps.append(procedure)
     return steps
 
 
-def _restart_steps(situation: Situation) -> Iterator[OperatorStep]:
+def _restart_steps(situation: ClusterSituation) -> Iterator[OperatorStep]:
     """Advise how the peers of `shardkv up` that do not run come back, unless their groups have lost the majority."""
     startable = sorted(situation.dead - situation.lost)
     if situation.stopped or startable:
@@ -172,12 +172,12 @@ def _restart_steps(situation: Situation) -> Iterator[OperatorStep]:
             else f"not running: {', '.join(startable)}"
         )
         start = "Start them" if situation.stopped or len(startable) > 1 else "Start it"
-        if _peers_of(situation.stopped, set(situation.refused)):
+        if _peer_names_in_groups(situation.stopped, set(situation.refused)):
             # Only `inspect` reads the disks. Its cure, such as swapping two directories back, may spare a recovery.
             inspect = command("shardkv inspect", situation.folder or Path())
             start = f"First run `{inspect}`, which says how to remove the cause of each error above. {start}"
         elif (
-            _peers_of(situation.stopped, set(situation.errors)) or situation.errors.keys() & startable
+            _peer_names_in_groups(situation.stopped, set(situation.errors)) or situation.errors.keys() & startable
         ):  # the start alone may fail again
             start = f"Remove the cause of each error above, if you can. {start}"
         yield OperatorStep(
@@ -194,9 +194,9 @@ def _restart_steps(situation: Situation) -> Iterator[OperatorStep]:
         yield OperatorStep("replace", f"{text} give it a new disk, which its group fills", [replace], is_due=False)
 
 
-def _lost_log_advice(situation: Situation) -> Iterator[OperatorStep]:
+def _lost_log_advice(situation: ClusterSituation) -> Iterator[OperatorStep]:
     """Name the `lost` peers of groups without a majority, and what to try before a repair gives something up."""
-    names = _peers_of(situation.down - situation.retired, set(situation.lost))
+    names = _peer_names_in_groups(situation.down - situation.retired, set(situation.lost))
     if not names:
         return
     has_kvsrv = situation.has_kvsrv and gid_from_peer_name(names[0]) == 0
@@ -212,7 +212,7 @@ def _lost_log_advice(situation: Situation) -> Iterator[OperatorStep]:
     yield OperatorStep("lost", ". ".join(texts), is_due=False)
 
 
-def _next_repair(situation: Situation) -> OperatorStep | None:
+def _next_repair_step(situation: ClusterSituation) -> OperatorStep | None:
     """Return the first repair that is needed. A rebuild needs controllers, and a recovery needs a configuration."""
     if 0 in situation.down:
         return _start_renewed_controllers_advice(situation) or _renew_controllers_step(situation)
@@ -226,7 +226,7 @@ def _next_repair(situation: Situation) -> OperatorStep | None:
     return None
 
 
-def _upgrade_advice(situation: Situation) -> OperatorStep | None:
+def _upgrade_advice(situation: ClusterSituation) -> OperatorStep | None:
     """Advise `shardkv upgrade` if the groups differ in their feature levels, or some have no identity."""
     gids_by_level: dict[int, list[int]] = {}
     for gid, level in situation.levels.items():
@@ -244,7 +244,7 @@ def _upgrade_advice(situation: Situation) -> OperatorStep | None:
     return None
 
 
-def _empty_peer_steps(situation: Situation) -> Iterator[OperatorStep]:
+def _empty_peer_steps(situation: ClusterSituation) -> Iterator[OperatorStep]:
     if lost := frozenset(map(gid_from_peer_name, situation.empty)) & situation.down - situation.retired:
         text = f"{_format_groups(lost)}: too many peers are empty to heal. If you have their disks, put them back. "
         have_run = lost <= situation.members | ({0} if situation.has_a_past else set())
@@ -261,7 +261,7 @@ def _empty_peer_steps(situation: Situation) -> Iterator[OperatorStep]:
         yield OperatorStep("empty", text, is_due=False)
 
 
-def _initial_data_advice(situation: Situation) -> OperatorStep | None:
+def _unfinished_initial_data_advice(situation: ClusterSituation) -> OperatorStep | None:
     """Advise how to finish an interrupted restore or `up --from`, or return None if there is none. Once the controllers
     have a configuration, `source` is trusted only in a `shardkv up` cluster, which has a single manifest."""
     kind = InitialDataSource.parse(situation.source).kind if situation.local or situation.num == 0 else ""
@@ -277,17 +277,17 @@ def _initial_data_advice(situation: Situation) -> OperatorStep | None:
 def unfinished_restore_advice(source: str) -> str:
     """Say how to finish the restore or the `up --from` of a cluster of `shardkv up` with this `Manifest.source`. A
     plain `shardkv up` is refused until then. Returns "" if there is no such work."""
-    return str(_initial_data_advice(Situation(local=True, source=source)) or "")
+    return str(_unfinished_initial_data_advice(ClusterSituation(local=True, source=source)) or "")
 
 
-def _start_renewed_controllers_advice(situation: Situation) -> OperatorStep | None:
+def _start_renewed_controllers_advice(situation: ClusterSituation) -> OperatorStep | None:
     """Advise how to start the controllers that `ctrl renew` has just made, or return None if there are none. The text
     also covers controllers that have already run, because the rebuild may have used another copy of the files."""
     if not situation.unstarted:
         return None
-    from shardkv.ctrler.first_change import is_renewed  # it loads most of a peer
+    from shardkv.ctrler.first_change import is_renewed_incarnation  # it loads most of a peer
 
-    if not all(map(is_renewed, situation.unstarted)):
+    if not all(map(is_renewed_incarnation, situation.unstarted)):
         return None
     found = command("", found="group", incarnations=",".join(map(str, situation.unstarted)))
     text = (
@@ -303,7 +303,7 @@ def _start_renewed_controllers_advice(situation: Situation) -> OperatorStep | No
     return OperatorStep("start", text + ". For the others" * bool(starts), starts, is_due=False)
 
 
-def _renew_controllers_step(situation: Situation) -> OperatorStep:
+def _renew_controllers_step(situation: ClusterSituation) -> OperatorStep:
     """Advise `shardkv ctrl renew` for controllers without a majority. A surviving controller keeps its address, so that
     clients and returning machines can find the new controllers."""
     blocked = _why_group_cannot_serve(situation, 0)
@@ -323,12 +323,12 @@ def _renew_controllers_step(situation: Situation) -> OperatorStep:
     return OperatorStep("renew", text, [*_stop_commands(situation, {0}), renew], is_due=False)
 
 
-def lost_groups_for_rebuild(situation: Situation) -> list[int]:
+def lost_groups_for_rebuild(situation: ClusterSituation) -> list[int]:
     """Return the values of `ctrl rebuild --lost`: the shard groups for which it would wait in vain."""
     return sorted(situation.down - situation.retired - {0})
 
 
-def _rebuild_controllers_step(situation: Situation) -> OperatorStep:
+def _rebuild_controllers_step(situation: ClusterSituation) -> OperatorStep:
     text = "the controllers have no configuration, and wait for a rebuild"
     if situation.num:
         text = (
@@ -342,7 +342,7 @@ def _rebuild_controllers_step(situation: Situation) -> OperatorStep:
     return OperatorStep("rebuild", text, [command("shardkv ctrl rebuild", lost=lost, dir=situation.folder)])
 
 
-def _recovery_advice(situation: Situation, lost: frozenset[int]) -> OperatorStep:
+def _recovery_advice(situation: ClusterSituation, lost: frozenset[int]) -> OperatorStep:
     """Advise how to finish or begin the recovery of the `lost` groups."""
     # A rebuild has gone on without the `left_out` groups, and a recovery has given up the `retired` ones. The others
     # are only down, and may come back.
@@ -390,10 +390,14 @@ def _recovery_advice(situation: Situation, lost: frozenset[int]) -> OperatorStep
     return OperatorStep("recover", ". ".join(texts), commands, is_due=bool(waiting))
 
 
-def _recovery_sources(situation: Situation, lost: frozenset[int]) -> tuple[list[Word], list[str]]:
+def _recovery_sources(situation: ClusterSituation, lost: frozenset[int]) -> tuple[list[CommandArgument], list[str]]:
     """Return the values of `recover --from`, and sentences about those that are not at hand."""
-    survivors = _peers_of(lost - situation.stateless, {*situation.running, *situation.on_disk} - situation.lost)
-    sources: list[Word] = [situation.on_disk.get(name) or (situation.folder or Path()) / name for name in survivors]
+    survivors = _peer_names_in_groups(
+        lost - situation.stateless, {*situation.running, *situation.on_disk} - situation.lost
+    )
+    sources: list[CommandArgument] = [
+        situation.on_disk.get(name) or (situation.folder or Path()) / name for name in survivors
+    ]
     without_survivor = lost - {gid_from_peer_name(name) for name in survivors}
     texts = []
     if without_survivor:
@@ -414,7 +418,7 @@ def _recovery_sources(situation: Situation, lost: frozenset[int]) -> tuple[list[
     ]
 
 
-def _why_group_cannot_serve(situation: Situation, gid: int) -> str:
+def _why_group_cannot_serve(situation: ClusterSituation, gid: int) -> str:
     """Explain why this group cannot serve even if its peers run; "" if it may."""
     if gid in situation.stateless:
         return (
@@ -422,7 +426,7 @@ def _why_group_cannot_serve(situation: Situation, gid: int) -> str:
             "and no peer has a state to send to the others. Unless "
             "you can put the newest state/ of one peer back, waiting does not help"
         )
-    if not (names := _peers_of({gid}, set(situation.blocking))):
+    if not (names := _peer_names_in_groups({gid}, set(situation.blocking))):
         return ""
     return (
         f"{_format_groups([gid])} can elect no leader: "
@@ -432,7 +436,7 @@ def _why_group_cannot_serve(situation: Situation, gid: int) -> str:
     )
 
 
-def _recovery_target(situation: Situation) -> tuple[int, list[str]]:
+def _recovery_target(situation: ClusterSituation) -> tuple[int, list[str]]:
     """Return the gid of the group that should take the shards when no member is left, and the commands needed to add
     that group."""
     # A group that is neither a member nor given up saves adding one.
@@ -445,13 +449,14 @@ def _recovery_target(situation: Situation) -> tuple[int, list[str]]:
     return gid, [] if situation.local else [add]
 
 
-def _stop_commands(situation: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
+def _stop_commands(situation: ClusterSituation, gids: frozenset[int] | set[int]) -> Iterator[str]:
     return (
-        command("shardkv peer stop", name, dir=situation.folder) for name in _peers_of(gids, set(situation.running))
+        command("shardkv peer stop", name, dir=situation.folder)
+        for name in _peer_names_in_groups(gids, set(situation.running))
     )
 
 
-def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
+def _peer_names_in_groups(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
     return sorted(name for name in names if gid_from_peer_name(name) in gids)
 
 

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple, cast
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.inspect.checks.advice import new_controllers_advice
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, Kind, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, FindingKind, join_words
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import ClusterFolder
 from shardkv.tools.inspect.consistency_rules import RequiredMoveStep
@@ -71,7 +71,7 @@ def controllers_before_rebuild(controllers: ReplicaGroup, later: Sequence[int]) 
 
 def recorded_repair(place: str, kind: str, num: int, text: str) -> Finding:
     """Report an item of `ControllerRecords.repairs`."""
-    return Finding("note", cast("Kind", kind), place, f"configuration {num}: {escape_unprintable(text)}")
+    return Finding("note", cast("FindingKind", kind), place, f"configuration {num}: {escape_unprintable(text)}")
 
 
 def unfinished_change(place: str, records: ControllerRecords, progress: Mapping[tuple[int, str], list[int]]) -> Finding:

@@ -11,7 +11,7 @@ from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary
-from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit, known_ends
+from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit, known_process_exits
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, PeerRun, find_runs
 
@@ -34,16 +34,16 @@ def process_runs_by_disk_path(
     histories += ([log] for log in ReplicaGroup(0, list(disks)).logs if log.disk.place not in in_a_group)
     runs: dict[Path, Sequence[PeerRun]] = {}
     for logs in histories:
-        records = {log.disk.place: _disk_record(log, events.get(log.disk.place)) for log in logs}
+        records = {log.disk.place: _run_evidence_of_disk(log, events.get(log.disk.place)) for log in logs}
         by_disk = find_runs(list(records.values())).by_disk
         runs |= {place: by_disk[record] for place, record in records.items()}
     return runs
 
 
-def _disk_record(log: PeerLog, events: EventLogSummary | None) -> DiskRunEvidence:
+def _run_evidence_of_disk(log: PeerLog, events: EventLogSummary | None) -> DiskRunEvidence:
     facts, owner, place = log.facts, log.disk.owner, log.disk.place
     # The event log is found by the directory's name. If the directory is named after another peer, so is the event log.
-    ends = known_ends(place, events) if owner and owner.name == canonical_peer_path(place).name else []
+    ends = known_process_exits(place, events) if owner and owner.name == canonical_peer_path(place).name else []
     if facts.failed and facts.journal and not (events and events.dead):
         # The peer could not log its error, but the database has a mark of it.
         text = f"a commit to {join_words(f'{name}/' for name in facts.failed)} failed"

@@ -21,7 +21,7 @@ from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, classify_disks
 from shardkv.tools.inspect.checks.old_disks import OldDiskWrites, WriteOnlyOnOldDisk, compare_old_disk
-from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_starts
+from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_start_findings
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import (
@@ -36,7 +36,7 @@ from shardkv.tools.inspect.cluster.event_log import EventLogSummary, drop_false_
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, group_histories
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.peer_traces import readable_traces
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, read_log_text_blocks
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.consistency_rules import required_move_steps
 from shardkv.tools.inspect.messages.commit_proof import LogShape
@@ -400,7 +400,7 @@ def mismatch_doubts(
         # A finding about the whole group is a fork or a majority's loss, so it counts by itself.
         of_all = [finding for finding in compared if finding.place == group.place]
         # One peer's start on an old copy is only a note. Writes can be lost only if a majority does so.
-        losses = [finding for finding in stale_disk_starts(group, events) if finding.severity != "note"]
+        losses = [finding for finding in stale_disk_start_findings(group, events) if finding.severity != "note"]
         losses += [finding for finding in of_all if finding.kind != "diverged"]
         old = [finding for finding in missed if finding.place == group.place and gid not in explained]
         old += _stale_majority_findings(group, compared, events)
@@ -482,7 +482,9 @@ def _may_have_commands(history: GroupHistory, first: int, last: int) -> bool:
     for name, log in history.shapes.items():
         if log.first.index < first and last <= history.commitment().committed_through(log):
             with suppress(Unreadable):
-                blocks = log_lines(history.places[name], "count", first=first, last=last, kind="command", limit=1)
+                blocks = read_log_text_blocks(
+                    history.places[name], "count", first=first, last=last, kind="command", limit=1
+                )
                 return any(block["counts"] for block in list(blocks))
     return True
 

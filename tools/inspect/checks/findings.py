@@ -9,8 +9,8 @@ from typing import Literal
 from shardkv.tools.inspect.checks.incident import Incident
 
 Severity = Literal["fault", "unchecked", "note"]
-Result = Literal["fine", "partial", "faulty"]
-Kind = Literal[
+VerdictResult = Literal["fine", "partial", "faulty"]
+FindingKind = Literal[
     # of one directory
     "damaged", "missing", "mixed", "died", "unreadable", "needs-snapshot",
     # of the members
@@ -39,7 +39,7 @@ class Finding:
     """
 
     severity: Severity
-    kind: Kind
+    kind: FindingKind
     place: str
     text: str
     suspects: tuple[str, ...] = ()
@@ -76,7 +76,7 @@ class Verdict:
     entries could not be compared. `incidents` are ranked, and do not change the result.
     """
 
-    result: Result
+    result: VerdictResult
     cluster: str | None
     configuration: int | None
     peers: tuple[InspectedPeer, ...]

@@ -61,15 +61,15 @@ def classify_disks(disks: Sequence[InspectedDisk], scope: InspectScope) -> Class
     # Only a folder with a readable `cluster.toml` names its cluster.
     in_manifest = next((folder.cluster for folder in scope.folders if folder.cluster), None)
     members = ClassifiedDisks(_main_cluster(owned, in_manifest))
-    members.findings += _foreign_disks(owned, members.cluster, in_manifest)
+    members.findings += _foreign_disk_findings(owned, members.cluster, in_manifest)
 
     ours = [(disk, owner) for disk, owner in owned if owner.cluster == members.cluster]
     aside = [disk for disk in disks if disk.place in scope.aside]
     old, refusals = _find_old_disks(ours, aside, members.cluster, scope.folders)
     in_use = [(disk, owner) for disk, owner in ours if disk.place not in old]
     _form_groups(members, in_use)
-    members.findings += _duplicate_disks(ours, members.forks)
-    members.findings += _misplaced_disks(ours, scope.lost)
+    members.findings += _duplicate_disk_findings(ours, members.forks)
+    members.findings += _misplaced_disk_findings(ours, scope.lost)
 
     for disk, owner in ours:
         # A replaced disk is a fault only if its peer is still a member, and would start on it.
@@ -127,7 +127,7 @@ def _fork_of_duplicate(twin: InspectedDisk, gid: int, in_use: DisksWithOwners) -
 # --- disks in the wrong place -----------------------------------------------------------------------------------------
 
 
-def _foreign_disks(owned: DisksWithOwners, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
+def _foreign_disk_findings(owned: DisksWithOwners, main: str | None, in_manifest: str | None) -> Iterator[Finding]:
     """Report it if the disks belong to several clusters, or to a different cluster from the one in `cluster.toml`."""
     by_cluster: dict[str, list[InspectedDisk]] = {}
     for disk, owner in owned:
@@ -143,7 +143,7 @@ def _foreign_disks(owned: DisksWithOwners, main: str | None, in_manifest: str | 
         yield member_findings.foreign_manifest(in_manifest, main, tuple(disk.label for disk, _ in owned))
 
 
-def _duplicate_disks(owned: DisksWithOwners, forked: Container[int]) -> Iterator[Finding]:
+def _duplicate_disk_findings(owned: DisksWithOwners, forked: Container[int]) -> Iterator[Finding]:
     """Report each extra copy of a disk. The copy whose directory has the peer's name counts as the original."""
     originals: dict[DiskOwner, InspectedDisk] = {}
     for disk, owner in sorted(owned, key=lambda pair: pair[0].label != pair[1].name):
@@ -175,13 +175,13 @@ def _is_newer(one: InspectedDisk, other: InspectedDisk) -> bool:
     return bool(ours and theirs and ours.term >= theirs.term and (ours.last, ours.term) > (theirs.last, theirs.term))
 
 
-def _misplaced_disks(owned: DisksWithOwners, lost: Sequence[Path]) -> Iterator[Finding]:
+def _misplaced_disk_findings(owned: DisksWithOwners, lost: Sequence[Path]) -> Iterator[Finding]:
     """Report the disks that have to move to their peers' directories."""
     at_home = {owner for disk, owner in owned if disk.place.name == owner.name}
     for disk, owner in owned:
         home = disk.place.parent / owner.name
         # A copy may have any name except another peer's, unless its own peer's directory is missing. If that directory
-        # holds the peer's disk, `disk` is either that disk or a copy, which `_duplicate_disks` reports.
+        # holds the peer's disk, `disk` is either that disk or a copy, which `_duplicate_disk_findings` reports.
         if (parse_peer_name(disk.place.name) or home in lost) and owner not in at_home:
             yield member_findings.misplaced_disk(disk, owner, home)
 
@@ -298,7 +298,7 @@ def _would_start_on_old_disk(
 # --- members that are not there ---------------------------------------------------------------------------------------
 
 
-def absent_members(
+def absent_member_findings(
     disks: Sequence[InspectedDisk],
     scope: InspectScope,
     groups: Mapping[int, ReplicaGroup],
@@ -414,7 +414,7 @@ def _may_vote(name: str, groups: Mapping[int, ReplicaGroup], incarnation: int | 
     return peer in groups[gid].stable_voters and (incarnation is None or incarnation >= max(incarnations, default=0))
 
 
-def recreated_disks(group: ReplicaGroup) -> Iterator[Finding]:
+def recreated_disk_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report each member that was started on a new, empty disk although its group was bootstrapped with another disk of
     that member."""
     # `reread_logs` has the last reading of each log: a running peer may have finished forming since the first.

@@ -9,7 +9,7 @@ from pathlib import Path
 from shardkv.peer.cut_entries import list_cut_entry_files
 from shardkv.peer.rescue_marker import is_sole_copy_and_marked
 from shardkv.places import newest_rescued_copy, parse_peer_name, peer_name
-from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID
+from shardkv.raftlog.types import REPAIR_JOURNAL_PREFIX, ZERO_LOG_ID
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.inspect.checks import peer_findings
@@ -19,7 +19,7 @@ from shardkv.tools.inspect.checks.advice import (
     replace_disk_command,
     start_peer_command,
 )
-from shardkv.tools.inspect.checks.findings import Finding, Kind
+from shardkv.tools.inspect.checks.findings import Finding, FindingKind
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, has_settings, is_folder, is_run_by_serve
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary, StaleDiskStart
@@ -49,8 +49,8 @@ def damage_findings(disk: InspectedDisk, group: ReplicaGroup | None, whole: bool
     if not disk.opened and not gone:  # it is out of reach, and may well be intact
         yield Finding("unchecked", "unreadable", place, damages[0])
         return
-    kind, cause = peer_findings.kind_and_cause(disk.kind_of(damages[0]), gone)
-    yield peer_findings.damaged(disk, kind, cause, _choose_advice(disk, group, kind, whole))
+    kind, cause = peer_findings.damage_kind_and_cause(disk.kind_of(damages[0]), gone)
+    yield peer_findings.damaged_disk(disk, kind, cause, _advice_for_damaged_disk(disk, group, kind, whole))
 
 
 def _undamaged_disk_warnings(disk: InspectedDisk) -> Iterator[Finding]:
@@ -108,7 +108,7 @@ def _missing_databases(disk: InspectedDisk) -> list[str]:
     return [name for name in needed if not (disk.place / name / DATA_FILE).is_file()]
 
 
-def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, whole: bool) -> str:
+def _advice_for_damaged_disk(disk: InspectedDisk, group: ReplicaGroup | None, kind: FindingKind, whole: bool) -> str:
     """Return the advice for a damaged disk, which depends on where else its data may still exist."""
     has_peer_name = parse_peer_name(canonical_peer_path(disk.place).name) is not None
     # The peer saved this copy when its files were deleted or replaced, so it may have everything.
@@ -118,7 +118,7 @@ def _choose_advice(disk: InspectedDisk, group: ReplicaGroup | None, kind: Kind, 
         return peer_findings.STRAY_COPY_ADVICE
 
     state_only = is_folder(disk.place / "state") and not is_folder(disk.place / "log")
-    salvage = peer_findings.salvage_command(disk, state_only=state_only)
+    salvage = peer_findings.salvage_advice(disk, state_only=state_only)
     # A folder of `shardkv.open` and a kvsrv never had a log. But an unreadable state (no owner) cannot say whether it
     # had one, and then a peer's name suggests that it did.
     is_folder_or_kvsrv = state_only and not disk.log_missing and (disk.owner is not None or not has_peer_name)
@@ -159,7 +159,7 @@ def _is_controller(disk: InspectedDisk) -> bool:
     return gid_from_peer_name(canonical_peer_path(disk.place).name) == 0
 
 
-def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: Kind, whole: bool) -> str:
+def _choose_advice_in_group(disk: InspectedDisk, group: ReplicaGroup, kind: FindingKind, whole: bool) -> str:
     """Choose the advice for a damaged disk whose group has other voters, or whose own log can rebuild its state."""
     if_lost = lost_disk_advice(
         group.gid, disk.place, replace_disk_command(disk), usable_voters(group), group.size, whole=whole
@@ -231,17 +231,17 @@ def event_log_findings(disk: InspectedDisk, events: EventLogSummary | None) -> I
     if events is None:
         return
     if events.unreadable:
-        yield peer_findings.unreadable_events(disk, events)
+        yield peer_findings.unreadable_event_log(disk, events)
     # A running peer has recovered from that error, even if its log of events shows no later start.
     runs_again = facts is not None and facts.running
     if death_is_logged and not runs_again:
         yield peer_findings.fatal_error_finding(disk, place, events)
     # The log was found by the directory's name, so it says nothing about another peer's disk in that directory.
     if disk.owner is not None and disk.owner.name == place.name:
-        yield from _older_than_event_log(disk, events)
+        yield from _disk_behind_event_log_findings(disk, events)
 
 
-def _older_than_event_log(disk: InspectedDisk, events: EventLogSummary) -> Iterator[Finding]:
+def _disk_behind_event_log_findings(disk: InspectedDisk, events: EventLogSummary) -> Iterator[Finding]:
     """Report an undamaged voter's disk that has forgotten a start or a term which its event log records."""
     facts = disk.facts
     # Without a log there are no numbers to compare, and a damaged disk has its own finding.
@@ -259,7 +259,7 @@ def _older_than_event_log(disk: InspectedDisk, events: EventLogSummary) -> Itera
         yield peer_findings.term_behind_event_log(disk, facts.shape.term, events)
 
 
-def missing_event_logs(
+def missing_event_log_findings(
     disks: Iterable[InspectedDisk], event_logs: Mapping[Path, EventLogSummary | None]
 ) -> Iterator[Finding]:
     """Report peers without a log of events: it was deleted, or the output of `shardkv serve` goes elsewhere."""
@@ -272,7 +272,9 @@ def missing_event_logs(
         yield peer_findings.missing_event_logs(bare)
 
 
-def stale_disk_starts(group: ReplicaGroup, event_logs: Mapping[Path, EventLogSummary | None]) -> Iterator[Finding]:
+def stale_disk_start_findings(
+    group: ReplicaGroup, event_logs: Mapping[Path, EventLogSummary | None]
+) -> Iterator[Finding]:
     """Report the peers that were at some time started on an old copy of their disk. The disk has been written to since,
     so only the event logs in `event_logs` still show it.
 
@@ -332,7 +334,7 @@ def crash_notes(
     last_runs = (run for group in groups for log in group.logs for run in runs[log.disk.place][-1:])
     crashed = [run.disk.name for run in last_runs if run.has_crashed and not run.error]
     if crashed:
-        yield peer_findings.crashed(crashed, places)
+        yield peer_findings.crashed_peers_note(crashed, places)
 
 
 def hint_if_maybe_live_copy(fault: Finding, groups: Iterable[ReplicaGroup]) -> Finding:
@@ -353,7 +355,7 @@ def replica_notes(group: ReplicaGroup) -> Iterator[Finding]:
     for log in group.logs:
         for kind, text in (*_describe_replica_status(log, group), *_describe_journal_trouble(log)):
             yield Finding("note", kind, str(log.disk.place), text)
-    yield from (*_learner_notes(group), *_pending_removals(group))
+    yield from (*_learner_notes(group), *_pending_removal_notes(group))
 
 
 def _learner_notes(group: ReplicaGroup) -> Iterator[Finding]:
@@ -369,7 +371,7 @@ def _learner_notes(group: ReplicaGroup) -> Iterator[Finding]:
     for peer in sorted(latest | committed):
         name = peer_name(group.gid, peer)
         if peer in latest and peer in committed:
-            yield peer_findings.learner(group, name, logs.get(peer))
+            yield peer_findings.learner_note(group, name, logs.get(peer))
         elif peer in latest:
             yield peer_findings.pending_member_change(group, newest, "addition", name)
         # It is not a learner at the end of the log, so it has either become a voter or left.
@@ -379,7 +381,7 @@ def _learner_notes(group: ReplicaGroup) -> Iterator[Finding]:
             yield peer_findings.pending_member_change(group, newest, "removal", name)
 
 
-def _pending_removals(group: ReplicaGroup) -> Iterator[Finding]:
+def _pending_removal_notes(group: ReplicaGroup) -> Iterator[Finding]:
     """Report each removal of a voter that is not known to be committed."""
     newest = group.newest
     if newest is not None and not _is_membership_committed(group, newest):
@@ -395,7 +397,7 @@ def _is_membership_committed(group: ReplicaGroup, log: PeerLog) -> bool:
     return group.commitment.committed_through(log.shape) >= (log.shape.last.index if at is None else at)
 
 
-def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tuple[Kind, str]]:
+def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tuple[FindingKind, str]]:
     """Yield (kind, text) notes that say why the peer does not vote, and, unless it is running, how the end of its log
     differs from what is committed."""
     shape = log.shape
@@ -417,7 +419,7 @@ def _describe_replica_status(log: PeerLog, group: ReplicaGroup) -> Iterator[tupl
         yield peer_findings.describe_uncommitted_tail(first_open, shape.last.index, is_doomed=is_doomed)
 
 
-def _describe_journal_trouble(log: PeerLog) -> Iterator[tuple[Kind, str]]:
+def _describe_journal_trouble(log: PeerLog) -> Iterator[tuple[FindingKind, str]]:
     """Yield a (kind, text) note for the disk space shortage, and for each repair and rollback, that the journal records
     since the peer's last start."""
     last_run = [line for line in log.facts.journal if line.boot == log.facts.boot]
@@ -430,7 +432,7 @@ def _describe_journal_trouble(log: PeerLog) -> Iterator[tuple[Kind, str]]:
     for line in last_run:
         # The rest of such a name says what was repaired. Unlike a shortage, each repair or rollback is a note of its
         # own.
-        if line.name.startswith(REPAIR_LINE_PREFIX):
+        if line.name.startswith(REPAIR_JOURNAL_PREFIX):
             yield "repaired", peer_findings.describe_journal_line(line)
         elif line.name == "went back in time":
             yield "went-back", peer_findings.describe_journal_line(line)

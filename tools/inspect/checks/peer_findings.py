@@ -18,7 +18,7 @@ from shardkv.tools.inspect.checks.advice import (
     new_controllers_advice,
     recover_group_advice,
 )
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, Kind, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, FindingKind, join_words
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, is_run_by_serve, start_command
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary, StaleDiskStart
@@ -47,7 +47,7 @@ START_TO_REBUILD_STATE_ADVICE = (
 START_TO_REPAIR_ADVICE = "Keep a copy. Start it with its group: it repairs what it safely can, or refuses to start."
 
 
-def damaged(disk: InspectedDisk, kind: Kind, cause: str, advice: str) -> Finding:
+def damaged_disk(disk: InspectedDisk, kind: FindingKind, cause: str, advice: str) -> Finding:
     """Report a disk's first damage, with the rest as evidence."""
     first, *rest = disk.damage
     evidence = rest[:MAX_EVIDENCE_LINES]
@@ -56,7 +56,7 @@ def damaged(disk: InspectedDisk, kind: Kind, cause: str, advice: str) -> Finding
     return Finding("fault", kind, str(disk.place), first, (disk.label,), tuple(evidence), cause, advice)
 
 
-def kind_and_cause(problem: ProblemKind, gone: list[str]) -> tuple[Kind, str]:
+def damage_kind_and_cause(problem: ProblemKind, gone: list[str]) -> tuple[FindingKind, str]:
     """Return the finding's kind and the text of the likely cause for a `problem` from `verify`. `gone` names the
     databases whose file is missing."""
     if gone:
@@ -71,7 +71,7 @@ def kind_and_cause(problem: ProblemKind, gone: list[str]) -> tuple[Kind, str]:
     return "damaged", "the disk, or a copy that was interrupted or made while the peer ran"
 
 
-def salvage_command(disk: InspectedDisk, *, state_only: bool) -> str:
+def salvage_advice(disk: InspectedDisk, *, state_only: bool) -> str:
     """Return a sentence that recommends the command for reading what is left on a damaged disk. `state_only` means that
     the disk has no log."""
     if state_only:  # which `repair` refuses
@@ -84,7 +84,7 @@ def sole_copy_advice(disk: InspectedDisk, *, is_controller: bool, state_only: bo
     if is_controller:  # the data that matters can be rebuilt from the shard groups
         return f"If you have its newest files, put them back. Otherwise {new_controllers_advice(disk.place)}"
     gid = disk.owner.gid if disk.owner else gid_from_peer_name(canonical_peer_path(disk.place).name)
-    return f"First see what is left here: {salvage_command(disk, state_only=state_only)} {recover_group_advice(gid)}"
+    return f"First see what is left here: {salvage_advice(disk, state_only=state_only)} {recover_group_advice(gid)}"
 
 
 def restore_copy_advice(copy: Path) -> str:
@@ -168,7 +168,7 @@ def failed_commit(disk: InspectedDisk, databases: Sequence[str], *, in_folder: b
     return Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, cause, advice)
 
 
-def unreadable_events(disk: InspectedDisk, events: EventLogSummary) -> Finding:
+def unreadable_event_log(disk: InspectedDisk, events: EventLogSummary) -> Finding:
     """Report a log of events that cannot be read."""
     text = f"it cannot be read, so {disk.label} was not compared with it: {events.unreadable}"
     return Finding("unchecked", "unreadable", str(events.file), text)
@@ -253,7 +253,7 @@ def started_on_stale_disk(disk: InspectedDisk, stale_start: StaleDiskStart) -> F
 FORMING_PEER_NOTE = "it is new, and does not vote until all peers of its group have answered"
 
 
-def crashed(labels: Sequence[str], places: int) -> Finding:
+def crashed_peers_note(labels: Sequence[str], places: int) -> Finding:
     """Report the peers that have crashed, out of `places` in all."""
     who = f"all {places} peers" if len(labels) == places > 1 else join_words(labels)
     return Finding("note", "crashed", WHOLE_CLUSTER_PLACE, f"{who} crashed or got killed: no stop is recorded")
@@ -266,7 +266,7 @@ def add_live_copy_hint(fault: Finding) -> Finding:
     return replace(fault, cause=cause, advice=advice)
 
 
-def learner(group: ReplicaGroup, name: str, log: PeerLog | None) -> Finding:
+def learner_note(group: ReplicaGroup, name: str, log: PeerLog | None) -> Finding:
     """Report a learner. `log` is None if its disk is not at hand."""
     if log is None:
         place = group.place
@@ -306,7 +306,7 @@ def describe_lag(last: LogId, committed: LogId) -> str:
     return f"it is behind: its log ends at {format_position(last)}, and {format_position(committed)} is committed"
 
 
-def describe_uncommitted_tail(first: int, last: int, *, is_doomed: bool) -> tuple[Kind, str]:
+def describe_uncommitted_tail(first: int, last: int, *, is_doomed: bool) -> tuple[FindingKind, str]:
     """Return (kind, text) for the entries `first` to `last` at the end of a log, which are not known to be committed.
     `is_doomed` means that they never can be."""
     entries = f"entries {first} to {last} are" if first < last else f"entry {first} is"

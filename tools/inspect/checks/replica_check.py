@@ -34,20 +34,20 @@ from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine
 
 def compare_replicas(group: ReplicaGroup) -> Iterator[Finding]:
     """Compare the peers of `group`, and yield its faults. All signs of a fork are merged into one finding."""
-    forks = list(_different_entries(group)) or list(_different_histories(group))
-    forks += [*_two_leaders(group), *_journaled_forks(group)]
+    forks = list(_different_entry_findings(group)) or list(_log_contradiction_findings(group))
+    forks += [*_two_leader_findings(group), *_journaled_fork_findings(group)]
     if forks:  # they are signs of one event, which would also explain different states
         yield replica_findings.merge_forks(forks)
     else:
-        yield from _different_states(group)
-    lost = list(_lost_entries(group))
-    forgotten = list(_forgotten_terms(group))
+        yield from _diverged_state_findings(group)
+    lost = list(_lost_entry_findings(group))
+    forgotten = list(_forgotten_term_findings(group))
     if forks:  # it is too late to start the peers in turn
         lost = [replace(fault, advice=forks[0].advice) for fault in lost]
     yield from lost
     yield from forgotten
     if not lost and not forgotten:
-        yield from _forgotten_election(group)
+        yield from _forgotten_election_findings(group)
 
 
 def has_lost_entries_of_old_disk(group: ReplicaGroup, old: InspectedDisk) -> bool:
@@ -91,7 +91,7 @@ def _may_still_recover_entry(log: PeerLog, at: LogId) -> bool:
     return bool(log.disk.damage) and facts.highest >= at
 
 
-def _lost_entries(group: ReplicaGroup) -> Iterator[Finding]:
+def _lost_entry_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the highest entry that some peer has stored as committed, but that a majority of the voters does not
     hold."""
     for at, witness in _stored_commit_positions(group):
@@ -127,7 +127,7 @@ def _proven_terms(group: ReplicaGroup, log: PeerLog) -> Iterator[tuple[int, str]
                 yield line.term, replica_findings.term_proof_from_journal(other, line)
 
 
-def _forgotten_terms(group: ReplicaGroup) -> Iterator[Finding]:
+def _forgotten_term_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report each voting peer whose stored term is lower than a term that it has provably been in."""
     for log in group.reread_logs:
         term, proof = max(_proven_terms(group, log), default=(0, ""))
@@ -135,7 +135,7 @@ def _forgotten_terms(group: ReplicaGroup) -> Iterator[Finding]:
             yield replica_findings.forgotten_term(log.disk, log.shape.term, term, proof, log.describe_log_end())
 
 
-def _forgotten_election(group: ReplicaGroup) -> Iterator[Finding]:
+def _forgotten_election_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report it if no majority has stored the term of the group's newest entry, although a majority must have elected
     that term's leader."""
     if (witness := group.newest) is None:
@@ -189,9 +189,9 @@ def fork_between(one: InspectedDisk, other: InspectedDisk) -> Finding | None:
     of a member's disk, which `compare_replicas` does not see."""
     assert one.owner is not None
     pair = ReplicaGroup(one.owner.gid, (one, other))
-    fork = next(_different_entries(pair), None)
+    fork = next(_different_entry_findings(pair), None)
     if fork is None and len(pair.logs) == 2 and have_forked(*pair.logs):
-        return _fork_finding(pair, pair.labels, replica_findings.contradicting_logs(one, other))
+        return _fork_finding(pair, pair.labels, replica_findings.contradicting_logs_evidence(one, other))
     return fork
 
 
@@ -253,22 +253,22 @@ def _leaders_by_term(group: ReplicaGroup) -> dict[int, dict[int, str]]:
     return leaders
 
 
-def _two_leaders(group: ReplicaGroup) -> Iterator[Finding]:
+def _two_leader_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the first term that had two leaders."""
     for term, leaders in sorted(_leaders_by_term(group).items()):
         if len(leaders) > 1:
-            yield _fork_finding(group, group.labels, replica_findings.two_leaders(term, leaders))
+            yield _fork_finding(group, group.labels, replica_findings.two_leaders_evidence(term, leaders))
             return
 
 
-def _journaled_forks(group: ReplicaGroup) -> Iterator[Finding]:
+def _journaled_fork_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the forks that peers have noticed while they ran."""
     for log in group.logs:
         if lines := [line for line in log.facts.journal if line.name == "forked"]:
-            yield _fork_finding(group, [log.label], replica_findings.journaled_fork(log, lines[-1]))
+            yield _fork_finding(group, [log.label], replica_findings.journaled_fork_evidence(log, lines[-1]))
 
 
-def _different_histories(group: ReplicaGroup) -> Iterator[Finding]:
+def _log_contradiction_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the first `log_contradiction` that the positions in the logs show."""
     terms = {log.label: log.shape.term for log in group.reread_logs}
     for at, witness in _stored_commit_positions(group):
@@ -283,12 +283,14 @@ def _different_histories(group: ReplicaGroup) -> Iterator[Finding]:
                     group, [witness.label], replica_findings.conflicting_commits_evidence(witness, at, log, theirs)
                 )
                 return
-            if rule == "later leader":  # in the same term the log may only be shorter: see `_different_entries`
-                yield _fork_finding(group, [witness.label], replica_findings.leader_without_entry(witness, at, log))
+            if rule == "later leader":  # in the same term the log may only be shorter: see `_different_entry_findings`
+                yield _fork_finding(
+                    group, [witness.label], replica_findings.leader_without_entry_evidence(witness, at, log)
+                )
                 return
 
 
-def _different_entries(group: ReplicaGroup) -> Iterator[Finding]:
+def _different_entry_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report the first index at which peers hold different entries where Raft requires equal ones, and name the peers
     that differ from the largest agreeing set."""
     if not group.history.conflicts:
@@ -309,11 +311,11 @@ def _different_entries(group: ReplicaGroup) -> Iterator[Finding]:
     odd = list(chain.from_iterable(others))
     # With one label, `_fork_finding` clears no peer: the larger side may be the one that went back.
     yield _fork_finding(
-        group, [odd[0].label], replica_findings.different_entries(index, odd, most, committed=commits_differ)
+        group, [odd[0].label], replica_findings.different_entries_evidence(index, odd, most, committed=commits_differ)
     )
 
 
-def _different_states(group: ReplicaGroup) -> Iterator[Finding]:
+def _diverged_state_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report undamaged peers that have applied the same entries, and have different states."""
     states: dict[LogId, dict[str, list[PeerLog]]] = {}
     for log in group.logs:

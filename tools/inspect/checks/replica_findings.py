@@ -173,19 +173,19 @@ def _save_forked_writes_advice(group: ReplicaGroup, log: PeerLog | None) -> str:
     )
 
 
-def contradicting_logs(one: InspectedDisk, other: InspectedDisk) -> ForkEvidence:
+def contradicting_logs_evidence(one: InspectedDisk, other: InspectedDisk) -> ForkEvidence:
     """Return the evidence of a fork where nothing more is known than that the logs of two disks contradict each
     other."""
     return ForkEvidence(f"the logs of {one.label} and {other.label} contradict each other")
 
 
-def two_leaders(term: int, leaders: Mapping[int, str]) -> ForkEvidence:
+def two_leaders_evidence(term: int, leaders: Mapping[int, str]) -> ForkEvidence:
     """Describe a term with several leaders. `leaders` has the source that names each."""
     evidence = tuple(f"{who} says that peer {peer} led term {term}" for peer, who in sorted(leaders.items()))
     return ForkEvidence(f"term {term} had two leaders, peers {join_words(sorted(leaders))}", evidence)
 
 
-def journaled_fork(log: PeerLog, line: JournalLine) -> ForkEvidence:
+def journaled_fork_evidence(log: PeerLog, line: JournalLine) -> ForkEvidence:
     """Return the evidence of a fork that a peer noticed itself, and recorded in the journal `line`."""
     text = f"{log.label} has seen its group contradict its own history: writes may be lost"
     return ForkEvidence(text, (f"its journal says so at {format_time(line.time_ms)}, in term {line.term}",))
@@ -202,14 +202,14 @@ def conflicting_commits_evidence(witness: PeerLog, at: LogId, log: PeerLog, thei
     return ForkEvidence(f"{witness.label} and {log.label} have committed different entries", evidence)
 
 
-def leader_without_entry(witness: PeerLog, at: LogId, log: PeerLog) -> ForkEvidence:
+def leader_without_entry_evidence(witness: PeerLog, at: LogId, log: PeerLog) -> ForkEvidence:
     """Return the evidence that the leader who wrote the last entry of `log` lacked the entry `at`, which `witness` had
     committed."""
     text = f"the leader of term {log.shape.last.term} was elected without the committed entry {format_position(at)}"
     return ForkEvidence(text, (_proof_by_commit(witness, at), log.describe_log_end()))
 
 
-def different_entries(
+def different_entries_evidence(
     index: int, odd: Sequence[InspectedDisk], most: Sequence[InspectedDisk], *, committed: bool
 ) -> ForkEvidence:
     """Describe an entry whose contents differ between disks."""

@@ -94,7 +94,7 @@ def find_stale_groups(
     is_restoring = known is not None and (known.records.due == "restore" or (has_restore and not known.records.posted))
     if 0 in groups and not is_restoring:  # a restore fills the groups first, so they are rightly ahead
         # Controllers from before a rebuild may lack changes too. They get one fault, which names the rebuild.
-        yield from list(_controllers_before_rebuild(groups)) or _stale_controllers(groups[0], shards)
+        yield from list(_old_controller_epoch_findings(groups)) or _stale_controller_findings(groups[0], shards)
     # Without controllers (`known` is None), a group is still shown to be old if another has taken over its shard.
     required = required_move_steps(known.changes if known else (), known.records.current if known else None, shards)
     for gid in shards:
@@ -129,7 +129,9 @@ def _possibly_committed_records(controllers: ReplicaGroup) -> list[ControllerRec
     return [records for facts in facts_if_quorum_readable(controllers) for records in facts.stages or ()]
 
 
-def _stale_controllers(controllers: ReplicaGroup, shards: Mapping[int, Mapping[int, ShardFacts]]) -> Iterator[Finding]:
+def _stale_controller_findings(
+    controllers: ReplicaGroup, shards: Mapping[int, Mapping[int, ShardFacts]]
+) -> Iterator[Finding]:
     """Report it if a shard group has done a step of a change that the controllers have no record of."""
     if not (all_records := _possibly_committed_records(controllers)):
         return
@@ -143,7 +145,7 @@ def _stale_controllers(controllers: ReplicaGroup, shards: Mapping[int, Mapping[i
         yield cluster_findings.stale_controllers(controllers, posted, ahead)
 
 
-def _controllers_before_rebuild(groups: Mapping[int, ReplicaGroup]) -> Iterator[Finding]:
+def _old_controller_epoch_findings(groups: Mapping[int, ReplicaGroup]) -> Iterator[Finding]:
     """Report controllers of a lower epoch than a group has seen, whatever the numbers of their changes."""
     if not (all_records := _possibly_committed_records(groups[0])):
         return

@@ -48,7 +48,7 @@ class ClusterFolder:
     highest: int = 0
     controllers: Mapping[str, str] = field(default_factory=dict)
     unstarted: tuple[int, ...] = ()
-    """See `shardkv.tools.cluster.remote.unfinished.Situation`."""
+    """See `shardkv.tools.cluster.remote.unfinished.ClusterSituation`."""
     unfilled: frozenset[int] = frozenset()
     """The shard groups whose directories are still being created and filled with the keys from `source`."""
 
@@ -113,12 +113,12 @@ class _ScopeBuilder:
     def add(self, path: Path) -> None:
         """Add the peers and folders found at one command-line `path`."""
         peers = _peers_in(path)
-        machines = [] if _is_peer(path) else list(_find_machine_folders(path, MAX_MACHINE_FOLDER_DEPTH))
+        machines = [] if _is_peer_directory(path) else list(_find_machine_folders(path, MAX_MACHINE_FOLDER_DEPTH))
         # A `cluster.toml` alone is enough: all directories of its peers may be lost.
-        is_cluster = peers or machines or (not _is_peer(path) and os.access(path / MANIFEST_FILE, os.F_OK))
+        is_cluster = peers or machines or (not _is_peer_directory(path) and os.access(path / MANIFEST_FILE, os.F_OK))
         if not is_cluster:
             data = path.with_suffix("") if path.suffix == ".toml" else path
-            self.places[data if _is_peer(data) else path] = None
+            self.places[data if _is_peer_directory(data) else path] = None
             return
 
         folders = [_build_cluster_folder(path, peers)]
@@ -149,7 +149,7 @@ class _ScopeBuilder:
         present = [peer for peer in peers if peer not in self.aside and peer not in self.lost]
         for peer in present:  # an old disk may also be inside its successor's directory
             self.aside += filter(
-                _is_peer, (peer / REPLACED_DATA_SUBFOLDER, *sorted(peer.glob(f"*{REPLACED_PEER_SUFFIX}")))
+                _is_peer_directory, (peer / REPLACED_DATA_SUBFOLDER, *sorted(peer.glob(f"*{REPLACED_PEER_SUFFIX}")))
             )
         return present
 
@@ -175,10 +175,12 @@ class _ScopeBuilder:
 def _peers_in(path: Path) -> list[Path]:
     """List the peer directories in the folder `path`. Rescued copies are left out: they count only if their own path is
     given."""
-    children = [] if _is_peer(path) else _children(path)
+    children = [] if _is_peer_directory(path) else _children(path)
     # The name alone is enough, so that an emptied directory is found, and reported as lost.
     return [
-        one for one in children if (_is_peer(one) or _has_peer_name(one)) and not one.name.startswith(RESCUED_PREFIX)
+        one
+        for one in children
+        if (_is_peer_directory(one) or _has_peer_name(one)) and not one.name.startswith(RESCUED_PREFIX)
     ]
 
 
@@ -186,7 +188,7 @@ def _find_machine_folders(path: Path, depth: int) -> Iterator[Path]:
     """Yield the folders up to `depth` levels below `path` that contain peer directories, peers' settings files or a
     `cluster.toml`."""
     for folder in _children(path) if depth else ():
-        if is_folder(folder) and not _is_peer(folder) and not _has_peer_name(folder):
+        if is_folder(folder) and not _is_peer_directory(folder) and not _has_peer_name(folder):
             is_one = (
                 _peers_in(folder) or _peer_names_with_settings(folder) or os.access(folder / MANIFEST_FILE, os.F_OK)
             )
@@ -239,12 +241,14 @@ def _missing_dirs_named_in_settings(folder: ClusterFolder) -> Iterator[tuple[Pat
     # group have their data here, and the same host.
     # Then the folder is taken to be that of the whole host. One replica does not show that: the others may have folders
     # of their own.
-    by_group_and_host = Counter((peer.name.rpartition("-")[0], peer.host) for peer in peers if _is_peer(peer.data))
+    by_group_and_host = Counter(
+        (peer.name.rpartition("-")[0], peer.host) for peer in peers if _is_peer_directory(peer.data)
+    )
     own_hosts = {host for (_, host), size in by_group_and_host.items() if size > 1}
     for peer in peers:
         runs_here = peer.is_alone or peer.host in own_hosts
         # Only this folder was searched, so data that belongs elsewhere is not known to be missing.
-        if peer.data.parent == folder.path and not _is_peer(peer.data) and runs_here:
+        if peer.data.parent == folder.path and not _is_peer_directory(peer.data) and runs_here:
             yield peer.data, (peer.name, peer.incarnation)
 
 
@@ -308,7 +312,7 @@ def _children(path: Path) -> list[Path]:
         return []
 
 
-def _is_peer(path: Path) -> bool:
+def _is_peer_directory(path: Path) -> bool:
     # With the marker, log/ and state/ may be gone: the next start puts a rescued copy of them back.
     return is_folder(path / "log") or is_folder(path / "state") or os.access(path / PUT_BACK_MARKER_FILE, os.F_OK)
 

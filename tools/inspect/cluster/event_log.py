@@ -166,7 +166,11 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
             # A peer stores its term before it leads, so its next start must find at least this one.
             term = _int_field(event, "term")
         elif kind == "error":
-            deaths.append(FatalExit(time_ms, _one_line(str(event.get("text"))), running, launched_ms, is_exact=True))
+            deaths.append(
+                FatalExit(
+                    time_ms, _truncate_to_printable_line(str(event.get("text"))), running, launched_ms, is_exact=True
+                )
+            )
 
         # `alive_ms` is the last time at which a process had the disk open.
         if running:
@@ -224,10 +228,10 @@ def _int_list_field(event: Row, key: str) -> list[int]:
 def _exception_text(lines: list[str]) -> str:
     from shardkv.tools.cluster.processes import last_error  # which imports Trio
 
-    return _one_line(last_error("\n".join(lines)))
+    return _truncate_to_printable_line(last_error("\n".join(lines)))
 
 
-def _one_line(text: str) -> str:
+def _truncate_to_printable_line(text: str) -> str:
     if len(text) > MAX_ERROR_TEXT_CHARS:
         text = text[:MAX_ERROR_TEXT_CHARS]
         if text.count("`") % 2:  # half a command must not be run

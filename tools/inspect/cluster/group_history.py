@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, read_trace
 from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each_or_empty, is_address, log_lines
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each_or_empty, is_address, read_log_text_blocks
 from shardkv.tools.inspect.messages.commit_proof import CommitProof, CommitStatus, LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import Elected, EntryEvent, MembersChanged
@@ -70,9 +70,9 @@ def count_later_controller_renewals(head: PeerSummary, heads: Iterable[PeerSumma
     later = [incarnation for incarnation in same if incarnation > head.incarnation]
     if not later:
         return 0
-    from shardkv.ctrler.first_change import is_renewed  # which loads Trio
+    from shardkv.ctrler.first_change import is_renewed_incarnation  # which loads Trio
 
-    return sum(map(is_renewed, later))
+    return sum(map(is_renewed_incarnation, later))
 
 
 def first_kept_index(kept: Row, log: LogShape) -> int:
@@ -373,7 +373,8 @@ class GroupHistory:
         """Yield the forks, with the entries of each side. `style` has options of `dump_log.dump_log`."""
         for sides in self._fork_sides:
             found = (
-                ForkSide(names, term, _lines_around(self.places[names[0]], at, style)) for at, _, term, names in sides
+                ForkSide(names, term, _log_lines_around_fork(self.places[names[0]], at, style))
+                for at, _, term, names in sides
             )
             yield Fork(sides[0].first, tuple(found))
 
@@ -443,10 +444,10 @@ def describe_gaps(gid: int, spans: Iterable[tuple[int, int]], compacted: int, pr
     return gaps
 
 
-def _lines_around(place: Path, index: int, style: Row) -> dict[int, str]:
+def _log_lines_around_fork(place: Path, index: int, style: Row) -> dict[int, str]:
     lines: list[tuple[int, str]] = []
     with suppress(Unreadable):
-        for block in log_lines(
+        for block in read_log_text_blocks(
             place,
             first=max(index - ENTRIES_SHOWN_BEFORE_FORK, 0),
             last=index + ENTRIES_SHOWN_AFTER_FORK - 1,

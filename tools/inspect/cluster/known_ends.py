@@ -37,7 +37,7 @@ class KnownProcessExit:
     """Whether the process is known to have read its disk."""
 
 
-def known_ends(place: Path, events: EventLogSummary | None) -> list[KnownProcessExit]:
+def known_process_exits(place: Path, events: EventLogSummary | None) -> list[KnownProcessExit]:
     """Return the recorded ends of the processes of the peer at `place`: the fatal errors in its event log summary
     `events`, and the ends that a failed test has recorded."""
     deaths = events.deaths if events else ()

@@ -87,7 +87,7 @@ class DiffSummary:
 RangeT = TypeVar("RangeT", DiffRange, MergedRange)
 
 
-def _append_range(ranges: list[RangeT], found: RangeT) -> None:
+def _append_or_extend_range(ranges: list[RangeT], found: RangeT) -> None:
     if ranges and ranges[-1]._merge_key() == found._merge_key():
         ranges[-1].last = found.last
     else:
@@ -123,13 +123,13 @@ def compare_logs(history: GroupHistory, proof: CommitProof) -> tuple[list[DiffRa
         table_has_begun = ranges or line.terms or line.fatal  # it omits a beginning that all have compacted
         if not (is_within_logs and table_has_begun):
             continue
-        _append_range(ranges, line)
+        _append_or_extend_range(ranges, line)
         if sides:
             summary.entries += last - first + 1
         # The merged log ends at the first entry that no majority has.
         if not merged or merged[-1].state != "short":
             merged_line, voters = _merged_range(line, sides, voters, logs, proof)
-            _append_range(merged, merged_line)
+            _append_or_extend_range(merged, merged_line)
     summary.fatal = any(line.fatal for line in ranges)
     summary.first_difference = next((line for line in ranges if line.state not in ("agree", "compacted")), None)
     return ranges, merged, summary
@@ -214,7 +214,7 @@ def _compare_range(
         line.diverged = _diverged_peers(versions)
         # `durable_commit` is the last index that a peer has stored as committed.
         line.committed = [name for name, log in logs.items() if log.durable_commit >= first]
-        broken_rule = _broken_rule(
+        broken_rule = _describe_broken_raft_rule(
             versions, {name: _commit_term_upper_bound(logs[name], first) for name in line.committed}
         )
     elif gaps:
@@ -273,7 +273,7 @@ def _diverged_peers(versions: dict[str, EntryVersion]) -> list[str]:
     return []
 
 
-def _broken_rule(versions: dict[str, EntryVersion], committed: dict[str, float]) -> str:
+def _describe_broken_raft_rule(versions: dict[str, EntryVersion], committed: dict[str, float]) -> str:
     """Return a description of the Raft rule that these conflicting `versions` break, or "" if the conflict is only an
     uncommitted tail.
 

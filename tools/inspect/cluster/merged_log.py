@@ -30,7 +30,7 @@ from shardkv.tools.inspect.cluster.group_history import (
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, check_same_cluster, read_trace
 from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address, log_lines, read_each
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, is_address, read_each, read_log_text_blocks
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.cluster.sibling_peers import (
     PeerWithSiblings,
@@ -196,7 +196,7 @@ class ClusterLog:
         options = wanted | {"first": first, "last": last, "kept": needs_past}
         done = first - 1
         try:
-            for block in log_lines(place, form, **options):
+            for block in read_log_text_blocks(place, form, **options):
                 done = block["through"]
                 # A running peer may have compacted since the logs were compared. A tail begins later anyway.
                 if block["first"] > first and wanted["tail"] is None:

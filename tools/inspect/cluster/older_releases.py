@@ -19,7 +19,7 @@ def adapt_options(verb: str, options: Row) -> Row:
     }
 
 
-def upgrade_answer(verb: str, row: Row) -> Row:
+def convert_old_answer(verb: str, row: Row) -> Row:
     """Convert one `row` of an older peer's answer to `verb` into the current format."""
     if verb == "history" and "present" in row:
         return {"limits": ["a peer from before version 0.5.0 does not say what it lacks"], "damaged": False, **row}

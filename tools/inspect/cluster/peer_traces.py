@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby, takewhile
 from pathlib import Path
 
-from shardkv.raftlog.types import RESTORED_GROUP_BASE
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.event_log import read_event_log
-from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit, known_ends
+from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit, known_process_exits
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_or_empty, is_address, read_each
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import (
@@ -55,7 +55,11 @@ class PeerTrace:
     def origin(self) -> int:
         """The index just before the group's first entry: 0, unless the trace shows that the group was created by a
         restore."""
-        return RESTORED_GROUP_BASE.index if self.past_reaches_restore or self.head.base == RESTORED_GROUP_BASE else 0
+        return (
+            RESTORED_GROUP_BASE_LOG_ID.index
+            if self.past_reaches_restore or self.head.base == RESTORED_GROUP_BASE_LOG_ID
+            else 0
+        )
 
     @property
     def name(self) -> str:
@@ -111,7 +115,7 @@ def _parse_trace(place: Path, answers: Iterator[Row], compared: str = "") -> Pee
     # A comparison needs only the entries. The event log is found by the directory's name. If the directory is named
     # after another peer, so is the event log.
     if not compared and place.name == trace.name:
-        trace.known_ends = known_ends(place, read_event_log(place))
+        trace.known_ends = known_process_exits(place, read_event_log(place))
     _add_answer_rows_to_trace(trace, answers)
     return trace
 

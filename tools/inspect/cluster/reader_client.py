@@ -21,9 +21,9 @@ from typing import Any, TextIO, TypeVar
 
 from shardkv.store.directory import owner_fingerprint
 from shardkv.store.held_files import WriterLockFileStatus, writer_lock_file_status
-from shardkv.store.semaphores import remove_unused_below
+from shardkv.store.semaphores import remove_unused_semaphores_below
 from shardkv.systems import need_linux_or_macos, widen_pipe
-from shardkv.tools.cluster.fork_server import StartRequest, child_environment, fork_server
+from shardkv.tools.cluster.fork_server import StartRequest, child_environment, get_or_start_fork_server
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure, warn
 from shardkv.tools.inspect.cluster import older_releases
 from shardkv.tools.inspect.reader_failures import explain_signal, explain_traceback
@@ -81,7 +81,9 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     answer_pipe, stdout = _open_pipe()
     stderr_pipe, stderr = _open_pipe()
     start = StartRequest([f"shardkv.tools.inspect.{module}"], words)
-    exit_status = fork_server().start(start, stdout, stderr, environment={**child_environment(), "TMPDIR": folder})
+    exit_status = get_or_start_fork_server().start(
+        start, stdout, stderr, environment={**child_environment(), "TMPDIR": folder}
+    )
     os.close(stdout)
     os.close(stderr)
 
@@ -99,14 +101,14 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
                 warn(warning)
             cut_off = answer.pop("cut_off", cut_off)
             # A running peer answers in the form of its own release.
-            yield answer if module == "verbs" else older_releases.upgrade_answer(verb, answer)
+            yield answer if module == "verbs" else older_releases.convert_old_answer(verb, answer)
     finally:
         answer_pipe.close()  # first, or a process with more to write would never end
         with stderr_pipe, exit_status:
             stderr_lines = stderr_pipe.read().strip().splitlines()
             status = exit_status.read()
         if folder:
-            remove_unused_below(Path(folder))
+            remove_unused_semaphores_below(Path(folder))
             shutil.rmtree(folder, ignore_errors=True)
 
     if not status:  # the fork server reads no disk, so its end says nothing about this one
@@ -202,7 +204,7 @@ def peer_info(place: Path) -> Row:
 # --- the log ---------------------------------------------------------------------------------------------------------
 
 
-def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
+def read_log_text_blocks(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
     """Yield the entries of a log as text, block by block. Raises `Unreadable`, possibly after some blocks.
 
     A block is {text, counts (by kind), through (an index), first, last (of the whole log)}. `form` is as for

@@ -29,7 +29,7 @@ class ViewRefused(Exception):
     """The running peer refused a request to inspect its disk, or sent a malformed reply."""
 
 
-async def _call(rpc: RpcClient, address: str, what: str, argument: Any) -> list[Any]:
+async def _call_peer_view(rpc: RpcClient, address: str, what: str, argument: Any) -> list[Any]:
     body = await rpc.call(address, int(Method.PEER_VIEW), [what, argument], timeout_s=ANSWER_PAGE_TIMEOUT_S)
     if not isinstance(body, list) or not body or body[0] != int(Code.OK):
         raise ViewRefused(str(body[1]) if isinstance(body, list) and len(body) > 1 else f"it answered {body!r:.60}")
@@ -40,10 +40,10 @@ async def relay_answer(words: list[str], address: str) -> int:
     """Have the peer at `address` run the query `words`, and copy its answer to standard output. Return the exit code.
     Raises `NetworkError` or `ViewRefused`."""
     async with TcpRpcClient(token=find_token()) as rpc:
-        (number,) = await _call(rpc, address, "open", words)
+        (number,) = await _call_peer_view(rpc, address, "open", words)
         code: int | None = None
         while code is None:
-            page, code, complaint = await _call(rpc, address, "more", number)
+            page, code, complaint = await _call_peer_view(rpc, address, "more", number)
             sys.stdout.buffer.write(page)
             sys.stdout.buffer.flush()
     if code < 0:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from shardkv.peer.cut_entries import is_cut_file
 from shardkv.places import parse_peer_name, peer_directories
-from shardkv.raftlog.types import RESTORED_GROUP_BASE
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, describe_gaps
 from shardkv.tools.inspect.cluster.reader_client import (
@@ -26,7 +26,7 @@ from shardkv.tools.inspect.cluster.reader_client import (
     ask_each_or_empty,
     ask_or_empty,
     is_address,
-    log_lines,
+    read_log_text_blocks,
 )
 from shardkv.tools.inspect.messages.commit_proof import CommitStatus
 from shardkv.tools.inspect.messages.configs import shard_config_from_peer_info
@@ -143,7 +143,7 @@ class PeerWithSiblings:
         lack."""
         if self.summary is None or max(first, 1) > (base := self.summary.base.index):
             return {}, []
-        if self.summary.base == RESTORED_GROUP_BASE:  # its log has all entries that there ever were
+        if self.summary.base == RESTORED_GROUP_BASE_LOG_ID:  # its log has all entries that there ever were
             return {}, []
         if not first:
             gone = self.summary.first.index - 1 if self.summary.first else base
@@ -157,7 +157,7 @@ class PeerWithSiblings:
         kept = ask_or_empty("kept", self.place)  # a running peer before 0.7.0 has kept nothing
         oldest = kept["first"] if kept.get("last") else base + 1
         problems = {self.summary.name: kept.get("problem", "")}
-        not_wanted = (0, max(first - 1, RESTORED_GROUP_BASE.index if kept.get("restored") else 0))
+        not_wanted = (0, max(first - 1, RESTORED_GROUP_BASE_LOG_ID.index if kept.get("restored") else 0))
         return {"kept": oldest <= base}, describe_gaps(self.summary.gid, [not_wanted, (oldest, base)], base, problems)
 
 
@@ -181,7 +181,7 @@ def _last_entry_time_of(place: Path) -> int:
             rows = ask("cut_log", place, form="jsonl", tail=1, since_ms=1, raw=True)
             return next((int(json.loads(row["text"])["time_ms"]) for row in rows), 0)
         for kept in (False, True):
-            for block in log_lines(place, "jsonl", tail=1, since_ms=1, raw=True, kept=kept):
+            for block in read_log_text_blocks(place, "jsonl", tail=1, since_ms=1, raw=True, kept=kept):
                 if block["text"]:
                     return int(json.loads(block["text"])["time_ms"])
     return 0

@@ -29,8 +29,8 @@ from typing import IO, Any
 from shardkv.peer.first_format import MAX_OLD_STAMP_VERSION, OLD_SHARD_RECORD_PREFIX, first_release_state_tables
 from shardkv.places import InitialDataSource, peer_name
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, checked_array, dumps, find_end, loads, unpack_membership
-from shardkv.raftlog.storage import level_of_format_version, read_applied, read_base, read_entries
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, find_value_end, loads, unpack_membership
+from shardkv.raftlog.storage import level_of_format_version, read_applied, read_entries, read_log_base
 from shardkv.raftlog.types import EntryKind, Member, Membership
 from shardkv.store.data_file import LMDB_MAJOR_VERSION
 from shardkv.store.directory import (
@@ -44,7 +44,7 @@ from shardkv.store.directory import (
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, STAMP_KEY, Stamp
-from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new_error
+from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, file_has_magic, too_new_error
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.copies.import_consistency import compare_imported_peers
@@ -154,9 +154,9 @@ class ExportReader(FrameReader):
                         if not last_key < key or len(key) > MAX_KEY_BYTES or len(body) < key_end:
                             raise CodecError(f"a record whose key does not follow the one before: {key!r:.40}")
                         # Refuse a record that would take too much memory to decode. An item has at least one byte.
-                        # A table of the state is named TABLE@SLOT. `find_end` raises if there are too many items.
+                        # A table of the state is named TABLE@SLOT. `find_value_end` raises if there are too many items.
                         if len(body) - key_end > MAX_CBOR_ITEMS and table.partition("@")[0] in _CBOR_ENCODED_TABLES:
-                            find_end(body, key_end, MAX_CBOR_ITEMS)
+                            find_value_end(body, key_end, MAX_CBOR_ITEMS)
                         in_table += 1
                         records += 1
                         last_key = key
@@ -257,7 +257,7 @@ def check_path_unused(path: Path) -> None:
         raise CannotOpen(f"{path} exists already: nothing is overwritten")
 
 
-def make_environment(
+def create_lmdb_environment(
     directory: Path,
     stamp: Stamp,
     tables: tuple[str, ...],
@@ -353,7 +353,7 @@ def import_peer(
     """Create `directory` from the export `file`, as a peer of `cluster` (None keeps the export's cluster). Return
     {directory, records}. See `create_directory_atomically` for `admit`. Raises `NothingToRead`, `BadFile` or
     `StoreError`, and then leaves no directory."""
-    old = _is_old_export(file)
+    old = _is_first_release_export(file)
     with _open_export(file) as stream:
         reader = ExportReader(stream, str(file))
         with_log = len(reader.stamps) == 2
@@ -369,7 +369,7 @@ def import_peer(
                 expected += [[stamp.kind, table] for table in tables]
                 stamp = replace(stamp, cluster=cluster or stamp.cluster)
                 _, rows = next(kinds, ("", iter(())))
-                count += make_environment(
+                count += create_lmdb_environment(
                     made, stamp, tables, _records_checked_for_known_table(file, stamp.kind, tables, rows)
                 )
             for kind, _ in kinds:
@@ -381,7 +381,7 @@ def import_peer(
 
 def is_export(file: Path) -> bool:
     """Return whether this is a file that begins like an export."""
-    return begins_with(file, EXPORT_MAGIC)
+    return file_has_magic(file, EXPORT_MAGIC)
 
 
 def count_records(file: Path) -> int:
@@ -391,7 +391,7 @@ def count_records(file: Path) -> int:
         return sum(1 for _ in ExportReader(stream, str(file)).records())
 
 
-def _is_old_export(file: Path) -> bool:
+def _is_first_release_export(file: Path) -> bool:
     """Return whether the first release wrote an export.
 
     The first record of a shard says so. A peer without one has no keys, so the end of its export is near, where all
@@ -438,7 +438,7 @@ def copy_peer(directory: Path, new: Path) -> Row:
         for kind, txn in _txns_by_environment(view).items():
             tables = peer.engines[kind].tables
             records = ((table, key, payload) for table in tables for key, payload in txn.scan(table))
-            count += make_environment(made, peer.stamps[kind], tables, records)
+            count += create_lmdb_environment(made, peer.stamps[kind], tables, records)
     return {"directory": str(new), "records": count}
 
 
@@ -463,7 +463,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
     with _open_export(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
     # A folder of `shardkv.open` has a cluster id of zeros.
-    if (is_old := _is_old_export(file)) or not any(stamp.cluster):
+    if (is_old := _is_first_release_export(file)) or not any(stamp.cluster):
         warning = f"{file} {NO_KEY_VERSION_FLOOR_WARNING if is_old else EMBEDDED_STORE_WARNING}"
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
     folder = directory.parent
@@ -471,7 +471,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
     # `shardkv up` finds a peer's directory by that name.
     if directory.name != name:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
-    manifest = _manifest_for(file, folder, stamp)
+    manifest = _manifest_to_import_into(file, folder, stamp)
     # The controllers' level is the cluster's. They are imported first, and leave this origin if it has floors.
     has_floor = manifest.origin.kind == "import" or level_of_format_version(stamp.version) >= features.VERSION_FLOORS
     if has_floor:
@@ -494,7 +494,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
     }
 
 
-def _manifest_for(file: Path, folder: Path, stamp: Stamp) -> Manifest:
+def _manifest_to_import_into(file: Path, folder: Path, stamp: Stamp) -> Manifest:
     """Return the manifest in `folder`, or a new one. Raise `CannotOpen` if the export may not join that cluster."""
     try:
         manifest = read_manifest(folder)
@@ -590,7 +590,7 @@ def _membership(view: PeerView, stamp: Stamp) -> Membership:
     """Return the latest membership that the peer knows."""
     if view.log is None:  # a kvsrv is its only member
         return Membership((Member(stamp.peer, stamp.incarnation),))
-    base, membership = read_base(view.log)
+    base, membership = read_log_base(view.log)
     for entry in read_entries(view.log, base.index + 1):
         if entry.kind is EntryKind.MEMBERSHIP:
             membership = unpack_membership(loads(entry.data))

@@ -41,25 +41,30 @@ from shardkv.raftlog.storage import (
     awaits_release_after_rollback,
     init_empty_state,
     read_applied,
-    read_base,
     read_group_and_wall_time,
-    read_hard,
+    read_hard_state,
     read_journal,
     read_live_slot,
+    read_log_base,
     read_snapshot_install_intent,
     read_start_count,
-    write_base,
     write_group_and_wall_time,
-    write_hard,
+    write_hard_state,
     write_journal,
+    write_log_base,
 )
-from shardkv.raftlog.types import REPAIR_LINE_PREFIX, ZERO_LOG_ID, HardState, LogId, Membership, VotingMode
+from shardkv.raftlog.types import REPAIR_JOURNAL_PREFIX, ZERO_LOG_ID, HardState, LogId, Membership, VotingMode
 from shardkv.store.data_file import check_meta_pages, read_file_sizes
 from shardkv.store.directory import DATA_FILE, chown_new_paths_like_parent, has_owner, sync_file
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
-from shardkv.tools.inspect.copies.export import Record, check_path_unused, create_directory_atomically, make_environment
+from shardkv.tools.inspect.copies.export import (
+    Record,
+    check_path_unused,
+    create_directory_atomically,
+    create_lmdb_environment,
+)
 from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings, lmdb_paths_by_kind, tables_of
 from shardkv.tools.inspect.disk.verify import record_name, verify_peer
 from shardkv.tools.inspect.messages.disk_facts import EMPTY_STATE_FINDING_TEXT
@@ -244,10 +249,10 @@ def _survey_damage(directory: Path, envs: dict[str, DamagedEnvironment]) -> Dama
     log, state = envs["log"], envs["state"]
     with log.engine.read() as txn, state.engine.read() as meta:
         try:
-            hard = read_hard(txn)
+            hard = read_hard_state(txn)
         except READ_ERRORS as error:
             raise CannotOpen(f"{directory}: term and vote are unknown ({error}): use `shardkv peer replace`") from error
-        base = _read_or_none(lambda: read_base(txn))
+        base = _read_or_none(lambda: read_log_base(txn))
         applied = _read_or_none(lambda: read_applied(meta)[:2])
         slot = _read_or_none(lambda: read_live_slot(meta))
         survey = DamageSurvey(
@@ -435,16 +440,16 @@ def _write_repaired_peer(
     with create_directory_atomically(new, check=False, like=like) as made:
         log, state = envs["log"], envs["state"]
         base, _ = plan.base
-        kept = _kept_log(log, base.index + 1, plan.last)
-        make_environment(
+        kept = _log_records_to_keep(log, base.index + 1, plan.last)
+        create_lmdb_environment(
             made,
             log.stamp,
             log.engine.tables,
             kept,
             lambda txn: _write_log_meta_and_journal(txn, plan, survey, summary),
         )
-        rows: Iterator[Record] = _kept_state(state) if plan.state else iter(())
-        make_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else init_empty_state)
+        rows: Iterator[Record] = _state_records_to_keep(state) if plan.state else iter(())
+        create_lmdb_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else init_empty_state)
         findings = verify_peer(made).findings
         # NO_STATE is an empty state beside a compacted log. "drop-state" intends that: the group sends a snapshot.
         if findings and not (plan.way == "drop-state" and findings == [EMPTY_STATE_FINDING_TEXT]):
@@ -454,7 +459,7 @@ def _write_repaired_peer(
         sync_file(made / REPAIR_SUMMARY_FILE)
 
 
-def _kept_log(env: DamagedEnvironment, first: int, last: int) -> Iterator[Record]:
+def _log_records_to_keep(env: DamagedEnvironment, first: int, last: int) -> Iterator[Record]:
     yield from _intact_records(env, "journal")
     for table, key, payload in _intact_records(env, "entries"):
         if first <= int.from_bytes(key, "big") <= last:
@@ -469,18 +474,18 @@ def _write_log_meta_and_journal(txn: WriteTxn, plan: RepairPlan, survey: DamageS
         last = txn.last("entries")
         ends = plan.base[0] if last is None else unpack_entry(loads_stored(last[1])).id
         hard = replace(hard, log_end=ends, highest=max(hard.highest, hard.recover_to, ends))
-    write_hard(txn, hard)
-    write_base(txn, *plan.base)
+    write_hard_state(txn, hard)
+    write_log_base(txn, *plan.base)
     # If the number of starts cannot be read, the journal still has it in its lines.
     boot = survey.boot or max((record.boot for record in read_journal(txn)), default=0)
     txn.put("meta", b"boot", dumps(boot))
     write_group_and_wall_time(txn, survey.clock, boot)
     write_journal(
-        txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIR_LINE_PREFIX}{plan.way}", plan.hard.term, None)]
+        txn, [JournalRecord(summary["time_ms"], boot, f"{REPAIR_JOURNAL_PREFIX}{plan.way}", plan.hard.term, None)]
     )
 
 
-def _kept_state(env: DamagedEnvironment) -> Iterator[Record]:
+def _state_records_to_keep(env: DamagedEnvironment) -> Iterator[Record]:
     """Yield the intact records of the state's "meta" table and of the tables in the active slot.
 
     The other slot has at most a part of a snapshot, which is sent again.

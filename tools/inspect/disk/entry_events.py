@@ -21,7 +21,7 @@ from shardkv.machine.kv_machine import ShardMoveCommand
 from shardkv.raftlog.codec import CodecError, pack_membership
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
-from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
+from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry, decode_noop_leader
 from shardkv.tools.inspect.messages.configs import config_record_of
 from shardkv.tools.inspect.messages.json_lines import (
     ConfigRecord,
@@ -73,9 +73,9 @@ def events_of(entry: Entry, *, controller: bool = False) -> list[EntryEvent]:
         return found
     with suppress(CodecError):
         if entry.kind is EntryKind.NOOP:
-            found.append(Elected(*leader_in(entry)))
+            found.append(Elected(*decode_noop_leader(entry)))
         elif entry.kind is EntryKind.MEMBERSHIP:
-            voters, learners = pack_membership(members_in(entry))[:2]
+            voters, learners = pack_membership(decode_membership_entry(entry))[:2]
             found.append(MembersChanged(voters, learners, entry.level))
         else:
             for operation in decode_operations(entry.data):

@@ -19,7 +19,7 @@ from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.tools.inspect.disk.entry_text import EntryFormatter
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead
-from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
+from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry, decode_noop_leader
 from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_text_or_hex
 from shardkv.wire.protocol import Command, KeyCommand, Put, Transact, decode_command, keys_of
@@ -143,9 +143,9 @@ def describe_entry(entry: Entry, style: DisplayStyle, formatter: EntryFormatter)
                 if row["operations"]:
                     return row
             case EntryKind.NOOP:
-                row["leader"], row["boot"] = leader_in(entry)
+                row["leader"], row["boot"] = decode_noop_leader(entry)
             case EntryKind.MEMBERSHIP:
-                row["voters"], row["learners"] = pack_membership(members_in(entry))[:2]
+                row["voters"], row["learners"] = pack_membership(decode_membership_entry(entry))[:2]
                 row["level"] = entry.level
     except CodecError as error:
         row["undecodable"] = "" if style.salt is not None else str(error)
@@ -189,12 +189,12 @@ def describe_operation(one: DecodedOperation, style: DisplayStyle, formatter: En
     if style.shards is not None and isinstance(command, KeyCommand):
         row["shard"] = shard_of(command.key, style.shards)
     if not style.brief:
-        _add_fields(row, command, style)
+        _add_command_fields(row, command, style)
     row["text"] = formatter.command(command)
     return row
 
 
-def _add_fields(row: Row, command: Command, style: DisplayStyle) -> None:
+def _add_command_fields(row: Row, command: Command, style: DisplayStyle) -> None:
     if isinstance(command, Transact):
         # `to_json_value` would turn these named tuples into lists, without their kinds and the names of their fields.
         row["checks"] = [_describe_txn_part(check, style) for check in command.checks]

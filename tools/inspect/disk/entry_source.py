@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import read_base
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry, EntryKind, Membership
+from shardkv.raftlog.storage import read_log_base
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, Entry, EntryKind, Membership
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.readable_entries import (
     Gap,
+    decode_membership_entry,
     entries_backwards,
     index_range,
     members_before,
-    members_in,
     readable_entries,
 )
 from shardkv.tools.inspect.text.formatting import Row
@@ -51,16 +51,20 @@ class EntrySource:
 
     def _load_compacted(self, back_to: int, opened: UndoWindow | None, to_read: bool) -> None:
         with self._log.read() as txn:
-            base = read_base(txn)[0].index
+            base = read_log_base(txn)[0].index
         if back_to > base:
             return
         from shardkv.peer.past_format import FrameKind
-        from shardkv.tools.inspect.disk.undo_window import open_window  # which takes long to load
+        from shardkv.tools.inspect.disk.undo_window import open_undo_window  # which takes long to load
 
         self._kept_to = min(self.low - 1, base) if self.high else base
-        with nullcontext(opened) if opened else open_window(self._peer, None, [FrameKind.ENTRIES] * to_read) as window:
+        with (
+            nullcontext(opened)
+            if opened
+            else open_undo_window(self._peer, None, [FrameKind.ENTRIES] * to_read) as window
+        ):
             earliest = window.checkpoint_for_index(back_to - 1)
-            self._is_restored = earliest == RESTORED_GROUP_BASE
+            self._is_restored = earliest == RESTORED_GROUP_BASE_LOG_ID
             if (start := earliest.index) <= self._kept_to and start < base:
                 self._window, self._first_log_index, self.low, self.high = (
                     window,
@@ -112,7 +116,7 @@ class EntrySource:
         if self._window is None or index >= self._first_log_index:
             return members_before(self._log, index)
         earlier = self.backwards(self.low, index - 1)
-        return next((members_in(one) for one in earlier if one.kind is EntryKind.MEMBERSHIP), None)
+        return next((decode_membership_entry(one) for one in earlier if one.kind is EntryKind.MEMBERSHIP), None)
 
     def backwards(self, first: int, last: int) -> Iterator[Entry]:
         """Yield the readable entries from `last` down to `first`."""

@@ -16,7 +16,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import ABANDONED_DISK_ID, Entry, EntryKind, Membership
 from shardkv.store.engine import CorruptRecord, StoreError
-from shardkv.tools.inspect.disk.readable_entries import leader_in, members_in
+from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry, decode_noop_leader
 from shardkv.tools.inspect.text.formatting import (
     Row,
     escape_unprintable,
@@ -32,7 +32,7 @@ from shardkv.wire.protocol import (
     IF_HAS_EXPIRY,
     IF_NO_EXPIRY,
     KEEP_TTL,
-    STEPS,
+    STEP_SPECS,
     AddStep,
     AppendStep,
     Check,
@@ -104,10 +104,10 @@ class EntryFormatter:
         """Return one line for each operation of an entry, or one for the entry. They have only printable characters."""
         try:
             if entry.kind is EntryKind.NOOP:
-                leader, boot = leader_in(entry)
+                leader, boot = decode_noop_leader(entry)
                 return [escape_unprintable(f"noop from leader {leader}, in its start number {boot}")]
             if entry.kind is EntryKind.MEMBERSHIP:
-                members = members_in(entry)
+                members = decode_membership_entry(entry)
                 learners = (
                     f", {format_noun_with_numbers('learner', (one.id for one in members.learners))}"
                     if members.learners
@@ -134,9 +134,9 @@ class EntryFormatter:
         if isinstance(command, Put):
             if self._records is not None and (text := self._records.format_put(command)):
                 return escape_unprintable(text)
-            return f"put {self._key(command.key)} = {self._value(command.value)}{_format_condition(command.version)}"
+            return f"put {self._key(command.key)} = {self._value(command.value)}{_format_version_condition(command.version)}"
         if isinstance(command, Delete):
-            return f"delete {self._key(command.key)}{_format_condition(command.version)}"
+            return f"delete {self._key(command.key)}{_format_version_condition(command.version)}"
         if isinstance(command, Transact):
             return self._format_lock(command) or f"transact: {self._format_transaction(command)}"
         if isinstance(command, Expire):
@@ -257,7 +257,7 @@ def format_member_change(before: Callable[[int], Membership | None], gid: int, e
     `before(index)` returns the previous membership. Return "" if that is unknown."""
     with suppress(StoreError, CodecError):
         if old := before(entry.index):
-            new = members_in(entry)
+            new = decode_membership_entry(entry)
             peers = (
                 (peer_name(gid, peer), _format_peer_change(peer, old, new)) for peer in sorted({*old.peers, *new.peers})
             )
@@ -306,7 +306,7 @@ def _looks_like_lock_holder_id(value: bytes) -> bool:
     return len(value) == LOCK_HOLDER_ID_BYTES and not is_text(value)
 
 
-def _format_condition(version: int | None) -> str:
+def _format_version_condition(version: int | None) -> str:
     if version is None:
         return ""
     return f" if it has version {version}" if version else " if it is missing"
@@ -486,7 +486,7 @@ class _ControllerRecordFormatter:
         # Moves can be named only if the preceding configuration is known. Its entry may be compacted, or not read.
         old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
         if old is not None and old.num == num - 1:
-            return f"change {num} posted: {_format_moves(old, change.config)}"
+            return f"change {num} posted: {_format_config_change(old, change.config)}"
         return f"change {num} posted: {_format_owners(change.config)}"
 
 
@@ -497,7 +497,7 @@ def _format_owners(config: ShardConfig) -> str:
     )
 
 
-def _format_moves(old: ShardConfig, new: ShardConfig) -> str:
+def _format_config_change(old: ShardConfig, new: ShardConfig) -> str:
     parts = [f"group {gid} joins" for gid in sorted(new.groups.keys() - old.groups.keys())]
     parts += [f"group {gid} leaves" for gid in sorted(old.groups.keys() - new.groups.keys())]
     ways: dict[tuple[int, int], list[int]] = {}
@@ -608,4 +608,4 @@ def executed_txn_steps(command: Transact, reply: list[Any]) -> Iterator[tuple[St
 
 def did_txn_write(command: Transact, reply: list[Any]) -> bool:
     """Return whether any step of the transaction `command` wrote something, judging by its `reply`."""
-    return any(STEPS[type(step)].writes(result) for step, result in executed_txn_steps(command, reply))
+    return any(STEP_SPECS[type(step)].writes(result) for step, result in executed_txn_steps(command, reply))

@@ -33,19 +33,19 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_live_slot, state_tables
 from shardkv.store.data_file import (
     check_meta_pages,
-    check_structure,
+    check_safe_to_open,
+    find_page_damage,
     format_truncated,
     online_copy,
     read_file_sizes,
     table_names,
-    verify_pages,
 )
 from shardkv.store.directory import DATA_FILE, LOCK_FILE
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.reader_failures import is_resource_error
-from shardkv.tools.inspect.stopped_peer_guard import guard_against_start, guard_of
+from shardkv.tools.inspect.stopped_peer_guard import active_guard_for, guard_against_start
 from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import no_log_message
 
@@ -148,7 +148,7 @@ def _page_problems(path: Path) -> list[str]:
     try:
         sizes = read_file_sizes(path)
         check_meta_pages(path)
-        problems = verify_pages(path)
+        problems = find_page_damage(path)
         if problems and sizes.size_bytes < sizes.needed_bytes:
             problems.insert(0, f"{path / DATA_FILE} is damaged: {format_truncated(sizes)}")
     except (StoreError, OSError) as error:
@@ -171,8 +171,8 @@ def running_peer_page_findings(path: Path) -> list[str]:
         if needed > room:
             raise NothingToRead(f"{path}: an online copy needs {needed} bytes, {folder} has {room}: set TMPDIR")
         with guard_against_start([path]):
-            online_copy(path, Path(folder), lock=guard_of(path).lock)
-        return _truncate_findings(path, verify_pages(Path(folder)))
+            online_copy(path, Path(folder), lock=active_guard_for(path).lock)
+        return _truncate_findings(path, find_page_damage(Path(folder)))
 
 
 def _truncate_findings(path: Path, found: list[str]) -> list[str]:
@@ -437,11 +437,11 @@ def _safe_path_to_open(stack: ExitStack, path: Path, *, stopped: bool, cut: bool
     """
     if not stopped:  # its file changes meanwhile, so a plain copy would not be consistent
         _check_lock_writable(path)
-        check_structure(path)
+        check_safe_to_open(path)
         return path, ""
     sizes, lack = read_file_sizes(path), ""
     try:
-        check_structure(path)
+        check_safe_to_open(path)
     except DamagedFile as error:
         # Filling up helps only if the damage is a missing end.
         if not cut or not 0 < sizes.needed_bytes - sizes.size_bytes <= MAX_ZERO_PADDING_BYTES:
@@ -470,7 +470,7 @@ def _open_environment(
     # `_safe_path_to_open` has checked the file, and may have accepted damage. If the peer runs, its file may grow.
     def open_tables(tables: Sequence[str]) -> LmdbEngine:
         open_it = partial(LmdbEngine.open_readonly, source, tables, check=False, growing=running)
-        return guard_of(path).open(lambda lock: open_it(lock=lock))
+        return active_guard_for(path).open(lambda lock: open_it(lock=lock))
 
     try:
         with closing(open_tables(("meta",))) as meta, meta.read() as txn:
@@ -492,6 +492,6 @@ def probe_records(path: Path, tables: list[str]) -> dict[str, int]:
         raise StoreError(finding)
     with (
         guard_against_start([path]),
-        closing(LmdbEngine.open_readonly(path, tables, lock=guard_of(path).lock)) as engine,
+        closing(LmdbEngine.open_readonly(path, tables, lock=active_guard_for(path).lock)) as engine,
     ):
         return {"damaged": sum(1 for table in tables for _ in engine.damaged(table))}

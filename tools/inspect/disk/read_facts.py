@@ -24,7 +24,7 @@ from shardkv.ctrler.config_store import (
     unpack_config,
     unpack_past_config,
 )
-from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, awaited_rebuild_or_restore, is_renewed
+from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, awaited_rebuild_or_restore, is_renewed_incarnation
 from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, unpack_repairs
 from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.kv_machine import VersionedMachine
@@ -35,10 +35,10 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     index_key,
     read_applied,
-    read_base,
     read_entries,
-    read_hard,
+    read_hard_state,
     read_journal,
+    read_log_base,
     read_snapshot_install_intent,
     read_start_count,
 )
@@ -48,7 +48,7 @@ from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 from shardkv.tools.inspect.disk.entry_events import COPY_ONLY_MOVE_STEPS, events_of
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, PeerView, open_log
-from shardkv.tools.inspect.disk.readable_entries import members_in
+from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry
 from shardkv.tools.inspect.disk.stored_state import controller_record, open_overlay_replayer
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED
@@ -70,7 +70,7 @@ class UnappliedMembershipsAndMoves:
     def add_entry(self, entry: Entry) -> None:
         """Record the membership or the shard moves in `entry`, the next entry of the log."""
         if entry.kind is EntryKind.MEMBERSHIP:
-            self.members[entry.index] = members_in(entry)
+            self.members[entry.index] = decode_membership_entry(entry)
         for move in events_of(entry):
             if isinstance(move, MoveStepEvent):
                 reached = move.num, move.step not in COPY_ONLY_MOVE_STEPS
@@ -126,7 +126,7 @@ def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedMembershipsAn
         found |= {"shards": list(shard_facts_in_state(view.machine, view.state)), "epoch": stored_epoch(view.state)}
     elif peer.is_controller:
         with suppress(CodecError, CorruptLog):  # a kvsrv may have other keys, and a log may contradict its state
-            found |= _configurations(view, applied, is_renewed(peer.stamp.incarnation))
+            found |= _controller_facts(view, applied, is_renewed_incarnation(peer.stamp.incarnation))
     return found
 
 
@@ -184,10 +184,10 @@ def _log_facts(
     peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: UnappliedMembershipsAndMoves | None
 ) -> Row:
     found, agreed, latest, unapplied = _shape_and_members(peer, log, applied, unapplied)
-    hard = read_hard(log)
+    hard = read_hard_state(log)
     return {
         "shape": asdict(found),
-        "base": read_base(log)[0].index,
+        "base": read_log_base(log)[0].index,
         "boot": read_start_count(log),
         "mode": hard.mode.name.lower(),
         "disk_ids": _known_member_disk_ids(log) if hard.mode is VotingMode.FORMING else [],
@@ -200,7 +200,7 @@ def _log_facts(
         "members_at": max(unapplied.members, default=0),
         "level": agreed.level if agreed.voters else 0,
         "last_ms": _last_entry_time(log, found),
-        "leaders": list(_leaders(log, found)),
+        "leaders": list(_term_leaders(log, found)),
         "moves": [[shard, *reached] for shard, reached in unapplied.moves.items()],
         "journal": [[line.time_ms, line.boot, line.name, line.term, line.peer] for line in read_journal(log)],
     }
@@ -211,10 +211,10 @@ def _shape_and_members(
 ) -> tuple[LogShape, Membership, Membership, UnappliedMembershipsAndMoves]:
     """Return the log's shape, the membership at its commit index, the membership at its end, and the summary of the
     entries after the stored state."""
-    hard = read_hard(log)
+    hard = read_hard_state(log)
     intent = read_snapshot_install_intent(log)
     applied = stored[0]
-    base, members = read_base(log)
+    base, members = read_log_base(log)
     first, ends = _term_boundaries(log, base)
     # `holds` looks only at `first` and `ends`, so the other fields are placeholders.
     in_log = LogShape(peer.stamp.peer, 0, hard.term, 0, first, ends, ()).holds(applied)
@@ -283,7 +283,7 @@ def _last_entry_time(log: ReadTxn, found: LogShape) -> int:
     return 0
 
 
-def _leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
+def _term_leaders(log: ReadTxn, found: LogShape) -> Iterator[tuple[int, int]]:
     """Yield (term, peer) for each term whose first entry is here."""
     for term, first, _ in found.term_ranges():
         with suppress(CodecError, StoreError):
@@ -303,7 +303,7 @@ def shard_facts_in_state(machine: VersionedMachine, state: ReadTxn) -> Iterator[
             yield shard, record.state.name.lower(), record.num, arrival_config_num(record)
 
 
-def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
+def _controller_facts(view: PeerView, applied: LogId, renewed: bool) -> Row:
     """Return a controller's {stages, changes}.
 
     "stages" has a version of the controllers' records for the stored state, and for each later entry that changes them,
@@ -330,7 +330,8 @@ def _configurations(view: PeerView, applied: LogId, renewed: bool) -> Row:
 
 
 def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool) -> Row:
-    """Decode the records that `_configurations` reads to the fields of `disk_facts.ControllerRecords`, except `at`."""
+    """Decode the records that `_controller_facts` reads to the fields of `disk_facts.ControllerRecords`, except
+    `at`."""
     current, following, packed_repairs, restoring, *outcomes = records
     repairs = unpack_repairs(packed_repairs)
     # New controllers have neither record: `next` comes with the first change, and `current` when that ends.

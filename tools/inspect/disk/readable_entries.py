@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from shardkv.raftlog.codec import checked_array, loads, unpack_membership
-from shardkv.raftlog.storage import read_base, read_entries, read_hard
+from shardkv.raftlog.storage import read_entries, read_hard_state, read_log_base
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Membership
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError
 from shardkv.tools.inspect.messages.json_lines import MAX_UNREADABLE_ENTRIES_IN_ROW
@@ -40,12 +40,16 @@ def index_range(txn: ReadTxn) -> tuple[int, int]:
 
     Entries at or below the base may be among them.
     """
-    first = _index_of(lambda: next(txn.scan("entries"), None), lambda: read_base(txn)[0].index + 1)
-    last = _index_of(lambda: txn.last("entries"), lambda: read_hard(txn).highest.index)
+    first = _index_of_record_or_fallback(
+        lambda: next(txn.scan("entries"), None), lambda: read_log_base(txn)[0].index + 1
+    )
+    last = _index_of_record_or_fallback(lambda: txn.last("entries"), lambda: read_hard_state(txn).highest.index)
     return (1, 0) if first is None or last is None else (first, last)
 
 
-def _index_of(record: Callable[[], tuple[bytes, bytes] | None], otherwise: Callable[[], int]) -> int | None:
+def _index_of_record_or_fallback(
+    record: Callable[[], tuple[bytes, bytes] | None], otherwise: Callable[[], int]
+) -> int | None:
     try:
         found = record()
     except StoreError as error:
@@ -89,12 +93,12 @@ def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | 
         first = (batch[-1].last if isinstance(batch[-1], Gap) else batch[-1].id.index) + 1
 
 
-def members_in(entry: Entry) -> Membership:
+def decode_membership_entry(entry: Entry) -> Membership:
     """Decode a membership entry. Raises `CodecError`."""
     return unpack_membership(loads(entry.data))
 
 
-def leader_in(entry: Entry) -> list[int]:
+def decode_noop_leader(entry: Entry) -> list[int]:
     """Return [peer, start number] of the leader that appended the no-op `entry`. Raises `CodecError`."""
     return checked_array(loads(entry.data), 2)
 
@@ -105,12 +109,12 @@ def members_before(engine: Engine, index: int) -> Membership | None:
     Raises `StoreError`, `CodecError`.
     """
     with engine.read() as txn:
-        (base, members), first = read_base(txn), index_range(txn)[0]
+        (base, members), first = read_log_base(txn), index_range(txn)[0]
     for found in entries_backwards(engine, base.index + 1 if index > base.index else first, index - 1):
         if isinstance(found, Gap):
             return None
         if found.kind is EntryKind.MEMBERSHIP:
-            return members_in(found)
+            return decode_membership_entry(found)
     return members if index > base.index > 0 else None
 
 
@@ -126,7 +130,7 @@ def read_batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
                 raise StoreError(f"entry {index} stands in its place")
             if index > expected:
                 # A running peer may have compacted them since the last batch. Then its log now begins here.
-                compacted = read_base(txn)[0].index >= index - 1 and index_range(txn)[0] == index
+                compacted = read_log_base(txn)[0].index >= index - 1 and index_range(txn)[0] == index
                 why = "compacted just now" if compacted else "missing from the log"
                 batch.append(Gap(expected, min(index - 1, last), why, not compacted))
             # After a gap, the next entry may be beyond the range.
@@ -153,7 +157,7 @@ def entries_backwards(engine: Engine, first: int, last: int) -> Iterator[Entry |
         yield from reversed(list(readable_entries(engine, max(first, end - READ_BATCH_ENTRIES + 1), end)))
 
 
-def digest(entry: Entry) -> bytes:
+def entry_digest(entry: Entry) -> bytes:
     """Return an 8-byte hash of `entry`, for comparing entries between peers."""
     head = b"%d %d %d %d %d " % (entry.id.term, entry.id.index, entry.kind, entry.level, entry.time_ms)
     return blake2b(head + entry.data, digest_size=8).digest()

@@ -13,7 +13,7 @@ from typing import cast
 from shardkv.peer.past_format import Checkpoint, FlushUndoRecord
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.overlay import Overlay, Readable, merge_layers
+from shardkv.store.overlay import Overlay, ReadableEngine, merge_layers
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.undo_window import UndoWindow
@@ -28,7 +28,7 @@ _PRESENT_ROW_MARKER, _DELETED_ROW_MARKER = b"+", b"-"
 def open_spilling_window(peer: OpenPeer, shards: int | None) -> Iterator[UndoWindow]:
     """Open a peer's window for a replay in bounded memory. If `shards` is None, their number is found on the disk.
 
-    Unlike with `open_window`, the caller may have only one `Replayer` at a time,
+    Unlike with `open_undo_window`, the caller may have only one `Replayer` at a time,
     and must call the window's `limit_memory` between entries.
     """
     _ = peer.log
@@ -70,7 +70,7 @@ class SpillingWindow(UndoWindow):
         for record in pieces:
             yield from self._load_piece(record).rows()
 
-    def _overlay(self, state: Readable) -> Overlay:
+    def _overlay(self, state: ReadableEngine) -> Overlay:
         self._database.close()  # that of the previous replayer
         self._changes = _ChangesOnDisk(state)
         return Overlay(self._changes)
@@ -111,7 +111,7 @@ class _ChangesOnDisk:
     The changes are in a temporary database, which the owner assigns to `engine`. Until then, reads show `state` alone.
     """
 
-    def __init__(self, state: Readable) -> None:
+    def __init__(self, state: ReadableEngine) -> None:
         self._state, self.tables = state, state.tables
         self.engine: LmdbEngine | None = None
 

@@ -36,15 +36,15 @@ from shardkv.raftlog.storage import (
     SlotEngine,
     check_level,
     read_applied,
-    read_base,
     read_entries,
-    read_hard,
+    read_hard_state,
     read_last_applied_time,
+    read_log_base,
     read_snapshot_install_intent,
 )
 from shardkv.raftlog.types import FIRST_LEVEL, ZERO_LOG_ID, Entry, EntryKind, LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
-from shardkv.store.overlay import Overlay, Readable
+from shardkv.store.overlay import Overlay, ReadableEngine
 from shardkv.store.records import prefix_stop, u64
 from shardkv.tools.inspect.disk.entry_json import to_json_value
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView, open_state
@@ -106,7 +106,7 @@ class Replayer:
     def __init__(
         self,
         machine: VersionedMachine,
-        engine: Readable | Overlay,
+        engine: ReadableEngine | Overlay,
         at: LogId,
         spill: SlotEngine | None = None,
         *,
@@ -225,7 +225,7 @@ def log_continues_state(log: ReadTxn, applied: LogId) -> bool:
     It may not while a snapshot is being installed: the old entries are removed at the end of that. Raises `CorruptLog`
     if the log contradicts the state.
     """
-    base, _ = read_base(log)
+    base, _ = read_log_base(log)
     entry = next(read_entries(log, applied.index, applied.index), None)
     in_log = None if entry is None else entry.id
     if applied.index == base.index:  # the entry may be compacted, but the base keeps its position
@@ -289,7 +289,7 @@ def open_state_view(
         if not through_log or view.log is None or stored is None:
             yield state_view
             return
-        commit = max(read_hard(view.log).commit, committed)
+        commit = max(read_hard_state(view.log).commit, committed)
         with open_overlay_replayer(view) as replayer:
             for entry in replayer.catch_up(view.log, commit):
                 require_shard_count(peer, shards, entry)

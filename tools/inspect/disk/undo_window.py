@@ -21,11 +21,11 @@ from shardkv.peer.past_format import (
     undo_records_leading_to,
 )
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_entries, read_last_applied_time
+from shardkv.raftlog.storage import CorruptLog, read_applied, read_entries, read_last_applied_time, read_log_base
 from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.overlay import Overlay, Readable
+from shardkv.store.overlay import Overlay, ReadableEngine
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView
 from shardkv.tools.inspect.disk.shard_count import shard_count
@@ -34,7 +34,7 @@ from shardkv.tools.inspect.text.formatting import format_position, pluralize
 
 
 @contextmanager
-def open_window(
+def open_undo_window(
     peer: OpenPeer, shards: int | None = None, kinds: Iterable[FrameKind] = FrameKind
 ) -> Iterator[UndoWindow]:
     """Open the window of a peer at this moment. Raises as `OpenPeer.view`, and `NothingToRead` for a kvsrv."""
@@ -69,7 +69,7 @@ class UndoWindow:
         self._tables = ("meta", *view.machine.tables)
         self._stored = Checkpoint(read_applied(view.meta)[0], read_last_applied_time(view.meta), b"")
         self.stored_index = self._stored.at.index
-        self._base = read_base(view.log)[0]
+        self._base = read_log_base(view.log)[0]
         self._pieces: list[FlushUndoRecord] = []  # the newest first
         self._older = self._read_pieces({*kinds})
 
@@ -96,7 +96,7 @@ class UndoWindow:
                 oldest.setdefault(table, {}).update(rows)
         return ((table, list(rows.items())) for table, rows in oldest.items())
 
-    def _overlay(self, state: Readable) -> Overlay:
+    def _overlay(self, state: ReadableEngine) -> Overlay:
         return Overlay(state)
 
     def limit_memory(self, state: WriteTxn) -> None:

@@ -20,20 +20,20 @@ from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shard_count
 from shardkv.machine.shards import shard_key_prefix
 from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, compute_checkpoint, undo_records_leading_to
-from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
+from shardkv.raftlog.codec import INT_LIMIT, CodecError, loads_stored, unpack_entry
 from shardkv.raftlog.sessions import counters, recount_sessions
 from shardkv.raftlog.storage import (
     EMPTY_MEMBERSHIP,
     CorruptLog,
     read_applied,
-    read_base,
     read_entries,
-    read_hard,
+    read_hard_state,
     read_journal,
+    read_log_base,
     read_snapshot_install_intent,
     read_start_count,
 )
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, ZERO_LOG_ID, Entry, HardState, LogId
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, ZERO_LOG_ID, Entry, HardState, LogId
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.records import RECORD_HEADER_BYTES, RECORDS_PER_PROGRESS_REPORT, prefix_stop
@@ -51,11 +51,11 @@ from shardkv.tools.inspect.disk.peer_directory import (
     stamp_mismatch,
 )
 from shardkv.tools.inspect.disk.read_facts import UnappliedMembershipsAndMoves, custom_machine_facts, peer_facts
-from shardkv.tools.inspect.disk.readable_entries import digest, index_range
+from shardkv.tools.inspect.disk.readable_entries import entry_digest, index_range
 from shardkv.tools.inspect.disk.stored_state import SHARD_STATES_WITH_DATA
 from shardkv.tools.inspect.disk.undo_window import undo_log_damage
 from shardkv.tools.inspect.messages.disk_facts import EMPTY_STATE_FINDING_TEXT, ProblemKind
-from shardkv.tools.inspect.messages.json_lines import MoveStepEvent, write_object
+from shardkv.tools.inspect.messages.json_lines import MoveStepEvent, write_json_line
 from shardkv.tools.inspect.reader_failures import is_resource_error
 from shardkv.tools.inspect.text.formatting import Row, format_position, format_text_or_hex
 from shardkv.wire.limits import MAX_KEY_BYTES
@@ -123,7 +123,7 @@ def verify(*directories: Path, compared: ComparisonDataWanted) -> Iterator[Row]:
     """Verify each of `directories`, and yield the fields of its `VerifyReport`. Before each report, any number of
     {done, total} and {first, digests} rows are written to the output."""
     for directory in directories:
-        report = verify_peer(directory, write_object, compared=compared)
+        report = verify_peer(directory, write_json_line, compared=compared)
         yield {**vars(report), "digests": report.digests.hex()}
 
 
@@ -184,7 +184,7 @@ def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, c
         unapplied = None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
         if not report.findings:
             report.add("state", [*_state_hash_problems(view), *_shard_problems(view)])
-        if _wants_facts(report, compared):
+        if _should_include_facts(report, compared):
             report.facts = peer_facts(peer, view, unapplied) | _undo_log_facts(peer.directory, view, report.revokes)
 
 
@@ -196,11 +196,11 @@ def _check_custom_machine(
         log, meta = peer.begin_reads(stack)
         assert log is not None, "a state with slots has a log"
         unapplied = _check_log(log, meta, report, progress, compared)
-        if _wants_facts(report, compared):
+        if _should_include_facts(report, compared):
             report.facts = custom_machine_facts(peer, log, meta, unapplied)
 
 
-def _wants_facts(report: VerifyReport, compared: ComparisonDataWanted) -> bool:
+def _should_include_facts(report: VerifyReport, compared: ComparisonDataWanted) -> bool:
     return isinstance(compared, str) and all(report.kinds.get(one) == "crash" for one in report.findings)
 
 
@@ -276,8 +276,8 @@ def _check_log(
             "crash", [f"a snapshot at {format_position(applied)} is not installed completely: the next start does it"]
         )
         return None
-    hard = read_hard(log)
-    base, _ = read_base(log)
+    hard = read_hard_state(log)
+    base, _ = read_log_base(log)
     report.first = base.index + 1
     digests = bytearray()
     unapplied = UnappliedMembershipsAndMoves()
@@ -287,7 +287,7 @@ def _check_log(
     at_applied = base if base.index == applied.index else None
     at_end = base if hard.log_end.index <= base.index else None
     # See `ComparisonDataWanted`. An applied entry is committed even if the stored commit index lags.
-    last_digested = {"all": MAX_INT, True: max(hard.commit, applied.index)}.get(compared, 0)
+    last_digested = {"all": INT_LIMIT, True: max(hard.commit, applied.index)}.get(compared, 0)
     for entry in read_entries(log):
         term, index = at = entry.id
         if index != last.index + 1 or term < last.term:
@@ -303,7 +303,7 @@ def _check_log(
         if index == hard.log_end.index:
             at_end = at
         if index <= last_digested:
-            digests += digest(entry)
+            digests += entry_digest(entry)
             if len(digests) >= DIGEST_CHUNK_BYTES and compared == "all":
                 progress.emit({"first": report.first, "digests": digests.hex()})
                 report.first, digests = None, bytearray()
@@ -346,7 +346,7 @@ def _undo_log_facts(directory: Path, view: PeerView, revokes: bool) -> Row:
     # A kvsrv has neither a log nor a recent past.
     if view.log is None:
         return {}
-    base = read_base(view.log)[0].index
+    base = read_log_base(view.log)[0].index
     low, high = index_range(view.log)
     # `high` is 0 for an empty log. Any other may keep entries below its base.
     first = low if high else base + 1
@@ -356,7 +356,7 @@ def _undo_log_facts(directory: Path, view: PeerView, revokes: bool) -> Row:
             DiskFiles(directory / PAST_DIR_NAME), compute_checkpoint(view.state, view.machine.tables)
         ):
             first = min(first, piece.before.at.index + 1)
-            reaches_restore = piece.before.at == RESTORED_GROUP_BASE
+            reaches_restore = piece.before.at == RESTORED_GROUP_BASE_LOG_ID
             frames = (payload for kind, payload in piece.frames if kind == FrameKind.ENTRIES)
             # A piece is decoded only if it has the bytes of a revoke, which may also be part of a value.
             if not revokes and any(REVOKE_COMMAND_PREFIX in payload for payload in frames):

@@ -50,10 +50,10 @@ def key_history(path: Path, query: KeyQuery, progress: ProgressCallback = no_pro
 
     def answer(asked: KeyQuery) -> KeyHistory:
         if disks:
-            return _cluster_history(path, disks, asked, progress)
+            return _key_history_in_cluster(path, disks, asked, progress)
         peer = PeerWithSiblings(scope.places[0])
         history = key_history_on_peer(peer, asked, progress=progress)
-        _add_doubts(history, doubts_of_peer(peer))
+        _add_doubts_to_limits(history, doubts_of_peer(peer))
         return history
 
     found = answer(query)
@@ -86,7 +86,9 @@ def relevant_operations(operations: Iterable[Row]) -> Iterator[Row]:
 # --- a cluster -------------------------------------------------------------------------------------------------------
 
 
-def _cluster_history(path: Path, disks: AvailableDisks, query: KeyQuery, progress: ProgressCallback) -> KeyHistory:
+def _key_history_in_cluster(
+    path: Path, disks: AvailableDisks, query: KeyQuery, progress: ProgressCallback
+) -> KeyHistory:
     """Ask each group for the key, join the answers, and add what the controllers and the list of writes say."""
     if query.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", EXIT_UNREACHABLE)
@@ -117,12 +119,12 @@ def _cluster_history(path: Path, disks: AvailableDisks, query: KeyQuery, progres
         doubts = disks.shard_doubts(shard, gid if end["state"] == "serving" else None, end["gid"])
     else:  # the key is a record of the controllers, which is in no shard
         doubts = [*disks.unread(), *disks.group_doubts(0)]
-    _add_doubts(answer, (doubt for doubt in doubts if doubt.kind != "fork" or doubt.gid not in settled_forks))
+    _add_doubts_to_limits(answer, (doubt for doubt in doubts if doubt.kind != "fork" or doubt.gid not in settled_forks))
     if not shard_gids:
         return answer
     answer.limits += _annotate_recoveries(disks.configurations, answer.operations, shard)
     lacks_past = bool(answer.limits)
-    _add_doubts(
+    _add_doubts_to_limits(
         answer, disks.old_disk_doubts(lambda write: query.key in write.keys, lacks_past=lacks_past, shard=shard)
     )
 
@@ -138,7 +140,7 @@ def _cluster_history(path: Path, disks: AvailableDisks, query: KeyQuery, progres
     return answer
 
 
-def _add_doubts(answer: KeyHistory, doubts: Iterable[Doubt]) -> None:
+def _add_doubts_to_limits(answer: KeyHistory, doubts: Iterable[Doubt]) -> None:
     for doubt in dict.fromkeys(doubts):
         answer.limits.append(doubt.text)
         answer.damaged |= doubt.is_damage

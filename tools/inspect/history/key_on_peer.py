@@ -8,7 +8,7 @@ from pathlib import Path
 from shardkv.tools.inspect.cluster.reader_client import ask, ask_or_empty, is_address
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.history.write_runs import RunList
-from shardkv.tools.inspect.messages.progress import ProgressCallback, consume_progress, no_progress
+from shardkv.tools.inspect.messages.progress import ProgressCallback, divert_progress_rows, no_progress
 from shardkv.tools.inspect.text.fixed_phrases import format_token_author
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
@@ -69,7 +69,7 @@ def key_history_on_peer(
     export = None if query.export is None else str(query.export)
     # A running peer before 0.10.0 refuses these options.
     newer = {} if is_address(peer.place) else {"known_from": twin and twin.replays_from, "progress": True}
-    head, *rows, end = consume_progress(ask("history", peer.place, export=export, **options, **newer), progress)
+    head, *rows, end = divert_progress_rows(ask("history", peer.place, export=export, **options, **newer), progress)
     head["peer"] = label or head["peer"]
     _add_peer_details_to_operations(rows, peer, head["peer"])
 

@@ -20,7 +20,7 @@ MAX_TALLIED_NAMES = 100_000
 _KEY_SEGMENT_PATTERN = re.compile(rb"[^0-9A-Za-z\x80-\xff]*+[0-9A-Za-z\x80-\xff]++.", re.DOTALL)
 """The first word of a key, and the separator after it."""
 
-Name = TypeVar("Name", str, bytes)
+TalliedNameT = TypeVar("TalliedNameT", str, bytes)
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ class _NameTotals:
     bytes: int = 0
 
 
-class Tally(Generic[Name]):
+class Tally(Generic[TalliedNameT]):
     """A bounded counter of operations and bytes by name. `weight` ("operations" or "bytes") says which of the two ranks
     the names.
 
@@ -43,10 +43,10 @@ class Tally(Generic[Name]):
 
     def __init__(self, weight: str) -> None:
         self._weight: Callable[[_NameTotals], int] = attrgetter(weight)
-        self._sums: dict[Name, _NameTotals] = {}
+        self._sums: dict[TalliedNameT, _NameTotals] = {}
         self.error = 0
 
-    def add(self, name: Name, size: int) -> None:
+    def add(self, name: TalliedNameT, size: int) -> None:
         """Count one operation of `size` bytes."""
         found = self._sums.get(name)
         if found is None:
@@ -63,7 +63,7 @@ class Tally(Generic[Name]):
         self.error = sorted(map(at_most, self._sums.values()))[len(self._sums) // 2]
         self._sums = {name: found for name, found in self._sums.items() if at_most(found) > self.error}
 
-    def table(self, show: Callable[[Name], str], length: int | None = TOP_LIST_LENGTH) -> Row:
+    def table(self, show: Callable[[TalliedNameT], str], length: int | None = TOP_LIST_LENGTH) -> Row:
         """Return {rows, more, error}: the heaviest names, whether there are others, and the `error`."""
         ranked = sorted(self._sums.items(), key=lambda item: (-self._weight(item[1]), item[0]))[:length]
         rows = [{"name": show(name), "operations": found.operations, "bytes": found.bytes} for name, found in ranked]

@@ -60,7 +60,7 @@ def _is_mass_write(run: WriteRun) -> bool:
     )
 
 
-def mass_runs_of_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
+def mass_writes_affecting_key(runs: Iterable[WriteRun]) -> list[WriteRun]:
     """Return the mass writes among `runs` that destroyed a value of the queried key, or if there are none, those that
     created the key."""
     own = [run for run in runs if run.to_key and _is_mass_write(run)]

@@ -12,7 +12,7 @@ from operator import attrgetter
 from os.path import commonprefix
 from typing import NamedTuple
 
-from shardkv.tools.inspect.history.mass_writes import mass_runs_of_key
+from shardkv.tools.inspect.history.mass_writes import mass_writes_affecting_key
 from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, WriteRun
@@ -122,7 +122,7 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     their `to_key` is set."""
     # `to_key` has what a run did to the key: "created", or "destroyed" if it overwrote or removed it.
     wrote = [run for run in runs if run.to_key]
-    mass_writes = mass_runs_of_key(wrote)
+    mass_writes = mass_writes_affecting_key(wrote)
     own = {*mass_writes, *wrote[-LATEST_RUNS_GIVEN_UNDO_COMMAND:]}
     # If no run has destroyed a value of the key, one that created it may still have destroyed others.
     anchors = [run for run in wrote if run in own and "destroyed" in run.to_key] or [run for run in wrote if run in own]
@@ -142,7 +142,7 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     small = [run for run in related if not run.is_batch]
     shown = {*nlargest(MAX_SMALL_RUNS_SHOWN // 2, small, key=attrgetter("destroyed"))}
     rest = (run for run in small if run not in shown)
-    shown |= {*nsmallest(MAX_SMALL_RUNS_SHOWN - len(shown), rest, key=lambda run: _distance_ms(run, anchors))}
+    shown |= {*nsmallest(MAX_SMALL_RUNS_SHOWN - len(shown), rest, key=lambda run: _gap_to_nearest_run_ms(run, anchors))}
     # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
     prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are not paths
     related = [run for run in related if run.is_batch or run in shown]
@@ -164,9 +164,9 @@ def _related_runs(anchors: Sequence[WriteRun], ranges: set[bytes], runs: Sequenc
     return [
         run
         for run in candidates
-        if run in batches or (batches and _distance_ms(run, batches) <= MAX_PAUSE_IN_ACCIDENT_MS)
+        if run in batches or (batches and _gap_to_nearest_run_ms(run, batches) <= MAX_PAUSE_IN_ACCIDENT_MS)
     ]
 
 
-def _distance_ms(run: WriteRun, others: Iterable[WriteRun]) -> int:
+def _gap_to_nearest_run_ms(run: WriteRun, others: Iterable[WriteRun]) -> int:
     return min(max(other.first_ms - run.last_ms, run.first_ms - other.last_ms) for other in others)

@@ -51,11 +51,11 @@ def read_activity(groups: Mapping[int, GroupHistory]) -> WriteActivity:
     found = WriteActivity()
     for gid, group in groups.items():
         if gid and group.shapes:
-            _read_group(group, found)
+            _count_group_writes(group, found)
     return found
 
 
-def _read_group(group: GroupHistory, found: WriteActivity) -> None:
+def _count_group_writes(group: GroupHistory, found: WriteActivity) -> None:
     ticks = found.ticks[group.gid] = []
     newest = max(shape.last for shape in group.shapes.values())
     traces = (group.traces[name] for name in group.shapes)

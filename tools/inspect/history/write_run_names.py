@@ -14,7 +14,7 @@ from shardkv.tools.inspect.history.writers import WRITER_PATTERN, WriteSender
 from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
 UNDO_OUTPUT_FILE = "undo.jsonl"
-SHARED_RUN_WARNING = (
+MULTI_CLIENT_RUN_WARNING = (
     "the log cannot tell apart a token's Redis connections, or its clients without a session. "
     "To undo only a part, give the undo --since, --until or --prefix"
 )

@@ -23,7 +23,7 @@ from shardkv.tools.inspect.cluster.group_history import GroupHistory, first_kept
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.history.writers import WriteSender
-from shardkv.tools.inspect.messages.progress import ProgressCallback, consume_progress, no_progress, sub_progress
+from shardkv.tools.inspect.messages.progress import ProgressCallback, divert_progress_rows, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.limits import is_shared_client
 
@@ -32,7 +32,7 @@ MAX_PAUSE_IN_RUN_MS = 10_000
 MAX_PAUSE_IN_LOAD_MS = 3000
 """The longest pause within one load, unless there was an election. It is shorter than `MAX_PAUSE_IN_RUN_MS` because
 applications write batches all the time."""
-PUT_NEAR_LOAD_MS = 1000
+MAX_PUT_TO_LOAD_GAP_MS = 1000
 """A single put counts as part of a load by the same client if it is this close to the load, because a batch of one key
 is sent as a single put."""
 
@@ -229,7 +229,7 @@ def list_runs(
             of_group = sub_progress(progress, number, len(groups))
             listing.complete_after[gid] = None
             if group and group.shapes:
-                after_ms = _read_group(group, options, files[gid], listing, of_group)
+                after_ms = _spool_group_writes(group, options, files[gid], listing, of_group)
                 if observer:
                     observer.on_group_read(group, after_ms)
         batches = merge(
@@ -249,7 +249,7 @@ def list_runs(
     return listing
 
 
-def _read_group(
+def _spool_group_writes(
     group: GroupHistory,
     options: Mapping[str, Any],
     files: Sequence[IO[str]],
@@ -273,7 +273,7 @@ def _read_group(
         reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option
         answer = ask("write_counts", place, after=done, last=last, **options, **reporting)
         try:
-            for number, page in enumerate(consume_progress(answer, progress)):
+            for number, page in enumerate(divert_progress_rows(answer, progress)):
                 # If an earlier peer has failed in the middle of its answer, this one now sends those rows again.
                 if number == 0:
                     _truncate_spools(files, done_offsets)
@@ -399,13 +399,13 @@ def _group_into_runs(writes: Iterable[LoggedWrite], observer: WriteObserver | No
 def _absorb_puts_into_loads(
     singles: Iterable[LoggedWrite], runs: Iterable[WriteRun], observer: WriteObserver | None
 ) -> Iterator[LoggedWrite]:
-    """Add each single put within `PUT_NEAR_LOAD_MS` of a load of its client to that load, and yield all other
+    """Add each single put within `MAX_PUT_TO_LOAD_GAP_MS` of a load of its client to that load, and yield all other
     writes."""
     loads: dict[tuple[WriteSender, str], list[tuple[int, int, WriteRun]]] = {}
     for run in runs:
         if run.kind == "load":
             loads.setdefault(_run_grouping_key(run), []).append(
-                (run.first_ms - PUT_NEAR_LOAD_MS, run.last_ms + PUT_NEAR_LOAD_MS, run)
+                (run.first_ms - MAX_PUT_TO_LOAD_GAP_MS, run.last_ms + MAX_PUT_TO_LOAD_GAP_MS, run)
             )
     for one in singles:
         spans = loads.get(_run_grouping_key(one), []) if one.kind == "put" else []

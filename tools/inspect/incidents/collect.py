@@ -8,9 +8,9 @@ from math import inf
 from pathlib import Path
 
 from shardkv.places import parse_peer_name, peer_name
-from shardkv.raftlog.journal_lines import Cause
+from shardkv.raftlog.journal_lines import ElectionCause
 from shardkv.tools.inspect.checks.disk_runs import replaced_and_removed_disk_logs
-from shardkv.tools.inspect.checks.findings import Finding, Kind, join_words
+from shardkv.tools.inspect.checks.findings import Finding, FindingKind, join_words
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
@@ -20,7 +20,7 @@ from shardkv.tools.inspect.incidents.outages import cluster_state, find_outages
 from shardkv.tools.inspect.text.formatting import format_duration, pluralize
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
-_FAULT_TITLES: dict[Kind, str] = {
+_FAULT_TITLES: dict[FindingKind, str] = {
     "damaged": "The disk of {} is damaged",
     "missing": "Data of {} is missing",
     "died": "{} ended with an error",
@@ -57,7 +57,7 @@ def collect_incidents(
     return rank_incidents(found)
 
 
-def _as_sentence(text: str) -> str:
+def _capitalize_first(text: str) -> str:
     return f"{text[:1].upper()}{text[1:]}"
 
 
@@ -86,8 +86,8 @@ def _unserved_shard_incidents(findings: Sequence[Finding]) -> Iterator[Incident]
         if finding.kind == "not-served":
             yield Incident(
                 "not-served",
-                _as_sentence(finding.text),
-                " ".join(f"{_as_sentence(change.text)}." for change in changes),
+                _capitalize_first(finding.text),
+                " ".join(f"{_capitalize_first(change.text)}." for change in changes),
                 ongoing=True,
                 evidence=tuple(text for one in (finding, *changes) for text in one.evidence),
                 advice=" ".join(one.advice for one in (finding, *changes) if one.advice),
@@ -132,7 +132,12 @@ def _isolated_leader_incidents(group: GroupJournals, findings: Sequence[Finding]
         last = log.shape.last
         later = (term for number, term in sorted(group.terms.items()) if number > last.term and term.lines)
         new, old = next(later, None), group.terms[last.term]
-        if old.leader == log.shape.peer and new and new.leader is not None and Cause.TIMEOUT in new.causes.values():
+        if (
+            old.leader == log.shape.peer
+            and new
+            and new.leader is not None
+            and ElectionCause.TIMEOUT in new.causes.values()
+        ):
             entries = pluralize(last.index - group.group.commitment.committed_through(log.shape), "entry", "entries")
             successor, elected_ms = peer_name(group.gid, new.leader), new.lines[0].time_ms
             yield Incident(

@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from shardkv.places import peer_name
-from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED_LINE_PREFIX, Cause
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD_LINE, PAUSED_LINE_PREFIX, ElectionCause
 from shardkv.tools.inspect.checks.replica_group import PeerLog
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, ends_leaderless, known_time_or_none
 from shardkv.tools.inspect.text.formatting import format_time
@@ -63,10 +63,13 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
     for number, following in pairwise([*led, 0]):
         term = group.terms[number]
         served_ms = max(served_ms, _earliest_outage_start(group, number))
-        if not _are_adjacent_terms(group, number, following):
+        if not _proves_no_commit_between_terms(group, number, following):
             continue
         until_ms, latest_ms, end = _first_commit_bounds(group, following) if following else (end_ms, inf, "")
-        onset = min(_leader_step_down(term, number), _last_follower_loss(group, number, trusts_crashes=False))
+        onset = min(
+            _when_leader_stopped_leading(term, number),
+            _when_last_follower_was_lost(group, number, trusts_crashes=False),
+        )
         for paused_ms, resumed_ms in _journaled_process_pauses(term):
             pause = _OutageStart(
                 paused_ms, f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}"
@@ -81,7 +84,7 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
                     resumed_ms + MAX_LEADER_LOSS_DETECTION_MS,
                     "that leader went on",
                 )
-        likely = _last_follower_loss(group, number, trusts_crashes=True)
+        likely = _when_last_follower_was_lost(group, number, trusts_crashes=True)
         # A proof is worth more than a slightly earlier beginning.
         is_proved = until_ms - onset.time_ms >= max(MIN_OUTAGE_MS, (until_ms - likely.time_ms) / 2)
         onset = onset if is_proved else min(onset, likely)
@@ -105,7 +108,7 @@ def _vanished_leader_last_alive_ms(term: TermRecord, number: int) -> float:
     return term.run.alive_ms if term.run.has_crashed and not has_stepped_down else inf
 
 
-def _are_adjacent_terms(group: GroupJournals, number: int, following: int) -> bool:
+def _proves_no_commit_between_terms(group: GroupJournals, number: int, following: int) -> bool:
     """Return whether the disks prove that no unknown leader committed anything between the terms `number` and
     `following`. A `following` of 0 stands for the end of the journals."""
     if following == number + 1 or any(
@@ -123,7 +126,7 @@ def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, floa
     term = group.terms[number]
     followed = sorted(term.followed.values())
     votes = [time_ms for peer, time_ms in term.votes if peer == term.leader]
-    if term.causes.get(term.leader) == Cause.HAND_OVER:  # the old leader still ran, whatever the two clocks say
+    if term.causes.get(term.leader) == ElectionCause.HAND_OVER:  # the old leader still ran, whatever the two clocks say
         elected_ms = 0
     elif term.lines:
         elected_ms = term.lines[0].time_ms
@@ -164,14 +167,14 @@ def _earliest_outage_start(group: GroupJournals, number: int) -> float:
     return max(served_ms, answers[needed - 1] if 0 < needed <= len(answers) else 0)
 
 
-def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
+def _when_leader_stopped_leading(term: TermRecord, number: int) -> _OutageStart:
     """Return when the leader of term `number` stopped leading, according to its own journal. The time is infinity if
     the journal does not show that."""
     if term.run is None:
         return _OutageStart(inf)
     last, who = term.lines[-1], f"{term.run.disk.name}, the leader of term {number},"
     if last.name == "follow" or last.term > number:
-        why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD else ""
+        why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD_LINE else ""
         return _OutageStart(last.time_ms, f"{who} stepped down at {format_time(last.time_ms)}{why}")
     if term.run.is_up:
         return _OutageStart(inf)
@@ -182,7 +185,7 @@ def _leader_step_down(term: TermRecord, number: int) -> _OutageStart:
     return _OutageStart(term.run.ended_by_ms, f"{who} {words} {format_time(known_time_or_none(term.run.ended_by_ms))}")
 
 
-def _last_follower_loss(group: GroupJournals, number: int, *, trusts_crashes: bool) -> _OutageStart:
+def _when_last_follower_was_lost(group: GroupJournals, number: int, *, trusts_crashes: bool) -> _OutageStart:
     """Return when the leader of term `number` lost its last follower for good. The time is infinity if the journals do
     not show that.
 

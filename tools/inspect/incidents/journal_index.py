@@ -8,16 +8,21 @@ from dataclasses import dataclass, field
 from math import inf
 from pathlib import Path
 
-from shardkv.raftlog.journal_lines import LAST_HEARTBEAT_ANSWER, LAST_HEARTBEAT_SENT_LINE, LEADERLESS, Cause
+from shardkv.raftlog.journal_lines import (
+    LAST_HEARTBEAT_ANSWER_LINE,
+    LAST_HEARTBEAT_SENT_LINE,
+    LEADERLESS_LINE,
+    ElectionCause,
+)
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 _LAST_HEARTBEAT_LINE_PREFIX, _LAST_ANSWER_LINE_PREFIX = (
-    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER)
+    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER_LINE)
 )
-_ELECTION_CAUSE_NAMES = frozenset(cause.value for cause in Cause)
+_ELECTION_CAUSE_NAMES = frozenset(cause.value for cause in ElectionCause)
 
 
 @dataclass
@@ -93,7 +98,7 @@ class GroupJournals:
             ):
                 term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
             elif name.startswith(_LAST_ANSWER_LINE_PREFIX) and (
-                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER)
+                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER_LINE)
             ):
                 term.answers[peer] = numbers[1]
 
@@ -106,7 +111,7 @@ def ends_leaderless(run: PeerRun) -> bool:
     """Return whether the last thing that `run` recorded about leadership is that it had no leader. It would have
     written its journal again if it had found one."""
     for line in reversed(run.lines):
-        if line.name == LEADERLESS:
+        if line.name == LEADERLESS_LINE:
             return True
         if line.name == "leader" or (line.name == "follow" and line.peer is not None):
             break

@@ -25,7 +25,7 @@ from shardkv.tools.inspect.incidents.journal_index import (
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS, PeerRun
 
-ClusterState = Literal["running", "torn down", "down"]
+ClusterRunState = Literal["running", "torn down", "down"]
 """"running" if any peer is running, "torn down" if peers ran until a test's teardown, and otherwise "down"."""
 
 _ONGOING_OUTAGE_ADVICE = (
@@ -34,7 +34,7 @@ _ONGOING_OUTAGE_ADVICE = (
 )
 
 
-def cluster_state(groups: Iterable[GroupJournals]) -> ClusterState:
+def cluster_state(groups: Iterable[GroupJournals]) -> ClusterRunState:
     """Return whether any peer of `groups` is still "running", or they were "torn down" at the end of a test, or all are
     "down"."""
     endings = {run.ending for group in groups for run in group.runs if run.is_up}
@@ -44,7 +44,7 @@ def cluster_state(groups: Iterable[GroupJournals]) -> ClusterState:
 
 
 def find_outages(
-    group: GroupJournals, shutdowns: Sequence[tuple[float, float]], end_ms: int, state: ClusterState
+    group: GroupJournals, shutdowns: Sequence[tuple[float, float]], end_ms: int, state: ClusterRunState
 ) -> Iterator[Incident]:
     """Yield the long outages outside of the cluster's `shutdowns`, and one that still lasts, however short it is.
 
@@ -57,7 +57,7 @@ def find_outages(
     for gap in commit_gaps(group, end_ms):
         pending = _shutdowns_that_may_explain_gap(group, gap, shutdowns)
         proven = list(_gap_spans_outside_shutdowns(pending, gap))
-        if not gap.end and state != "down" and _is_down_at_the_end(group, gap, last_runs):
+        if not gap.end and state != "down" and _ends_without_working_leader(group, gap, last_runs):
             # A shutdown divides the outage, and only the part after it still lasts.
             restarts = (start_ms - MAX_LEADER_LOSS_DETECTION_MS for _, start_ms in pending if start_ms < inf)
             restart_ms = max(restarts, default=0)
@@ -92,7 +92,7 @@ def _gap_spans_outside_shutdowns(shutdowns: Sequence[tuple[float, float]], gap: 
         since_ms = max(since_ms, start_ms)
 
 
-def _is_down_at_the_end(group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun]) -> bool:
+def _ends_without_working_leader(group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun]) -> bool:
     """Return whether the group is without a working leader when its journals end: its last leader still runs but knows
     no leader, or too many voters are down or have no leader."""
     leaderless = {run.disk.peer for run in last_runs if run.is_up and ends_leaderless(run)}
@@ -162,7 +162,7 @@ def _count_peers(runs: Iterable[PeerRun]) -> int:
     return len({run.disk.peer for run in runs})
 
 
-def _names(runs: Iterable[PeerRun]) -> tuple[str, ...]:
+def _disk_names(runs: Iterable[PeerRun]) -> tuple[str, ...]:
     return tuple(sorted({run.disk.name for run in runs}))
 
 
@@ -190,11 +190,11 @@ def _group_was_phrase(group: GroupJournals) -> str:
     return f"{group_title(group.gid)} {'was' if group.gid else 'were'}"
 
 
-def _describe_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
+def _describe_down_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
     fates = {
-        "exited with an error": _names(run for run in down if run.error),
-        "crashed or got killed": _names(run for run in down if run.has_crashed and not run.error),
-        "got stopped": _names(run for run in down if run.has_stopped),
+        "exited with an error": _disk_names(run for run in down if run.error),
+        "crashed or got killed": _disk_names(run for run in down if run.has_crashed and not run.error),
+        "got stopped": _disk_names(run for run in down if run.has_stopped),
     }
     impact = "the group could take no write" if group.gid else "the configuration could not change"
     sentences = [f"{join_words(names)} {fate}." for fate, names in fates.items() if names]
@@ -206,7 +206,7 @@ def _describe_cause(group: GroupJournals, down: Sequence[PeerRun], earlier: Sequ
     their peers may be back, so they do not count as missing voters."""
     ended = list(dict.fromkeys([*down, *earlier]))
     causes = [crash_cause(ended)]
-    if stopped := _names(run for run in ended if run.has_stopped):
+    if stopped := _disk_names(run for run in ended if run.has_stopped):
         causes.append(f"{join_words(stopped)} got stopped")
     if _count_peers(down) < group.blocking_voters:
         # These look alike on a disk. So do a peer whose disk was not read, and one that died without being missed.
@@ -240,9 +240,9 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
     return Incident(
         "outage",
         title,
-        _describe_peers(group, down),
+        _describe_down_peers(group, down),
         (group.gid,),
-        _names(down),
+        _disk_names(down),
         since_ms,
         until_ms,
         known_time_or_none(earliest_ms),
@@ -272,9 +272,9 @@ def _unproven_outage(
     outage = Incident(
         "outage",
         f"{_group_was_phrase(group)} down for up to {lasted}",
-        _describe_peers(group, down),
+        _describe_down_peers(group, down),
         (group.gid,),
-        _names(down),
+        _disk_names(down),
         earliest_ms=began_ms,
         latest_ms=latest_ms or int(until_ms) + MIN_OUTAGE_MS,
         advice=_advice_for_ended_outage(down),
@@ -291,13 +291,13 @@ def _unproven_outage(
 
 
 def _ongoing_outage(
-    group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun], state: ClusterState, restart_ms: float
+    group: GroupJournals, gap: CommitGap, last_runs: Sequence[PeerRun], state: ClusterRunState, restart_ms: float
 ) -> Incident:
     """Describe an outage that still lasts, or lasted until a test's teardown. `restart_ms` is when the cluster was last
     started after a shutdown, or 0."""
     down = [run for run in last_runs if not run.is_up]
-    leaderless = _names(run for run in last_runs if run.is_up and ends_leaderless(run))
-    states = {"Not running": _names(down), "Without a leader": leaderless}
+    leaderless = _disk_names(run for run in last_runs if run.is_up and ends_leaderless(run))
+    states = {"Not running": _disk_names(down), "Without a leader": leaderless}
     sentences = [f"{words}: {join_words(names)}." for words, names in states.items() if names]
     since_ms = inf if gap.onset.doubt else gap.onset.time_ms
     evidence = gap.onset.evidence
@@ -321,7 +321,7 @@ def _ongoing_outage(
         title if state == "running" else f"{_group_was_phrase(group)} down when the test ended",
         " ".join(sentences),
         (group.gid,),
-        _names(down),
+        _disk_names(down),
         since_ms=known_time_or_none(since_ms),
         earliest_ms=known_time_or_none(min(max(gap.earliest_ms, served_ms), since_ms)),
         ongoing=True,

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.history.write_run_names import undo_command
 from shardkv.tools.inspect.history.write_runs import (
     MAX_PAUSE_IN_LOAD_MS,
     MAX_PAUSE_IN_RUN_MS,
-    PUT_NEAR_LOAD_MS,
+    MAX_PUT_TO_LOAD_GAP_MS,
     LoggedWrite,
     RunList,
     WriteRun,
@@ -137,7 +137,7 @@ class _Burst:
     def count_write(self, run: WriteRun, write: LoggedWrite) -> None:
         """Count a replayed write, if it is a part of this burst or creates keys beside it."""
         # A batch of one key is sent as a single put, which the counts of requests do not tell from other puts.
-        margin_ms = PUT_NEAR_LOAD_MS if write.kind != run.kind else 0
+        margin_ms = MAX_PUT_TO_LOAD_GAP_MS if write.kind != run.kind else 0
         if not self.first_ms - margin_ms <= write.time_ms <= self.last_ms + margin_ms:
             return
         if not write.lowest.startswith(self.only_prefix.hex()):
@@ -321,7 +321,7 @@ class _BurstObserver:
         self._suspects: dict[int, list[_Burst]] = defaultdict(list)
         for one in suspects:
             for second in range(
-                (one.first_ms - PUT_NEAR_LOAD_MS) // 1000, (one.last_ms + PUT_NEAR_LOAD_MS) // 1000 + 1
+                (one.first_ms - MAX_PUT_TO_LOAD_GAP_MS) // 1000, (one.last_ms + MAX_PUT_TO_LOAD_GAP_MS) // 1000 + 1
             ):
                 self._suspects[second].append(one)
 
@@ -345,7 +345,10 @@ def mass_write_incidents(
 
     def replay(bursts: Sequence[_Burst]) -> Iterator[RunList]:
         for some in _batch_bursts_for_replay(bursts):
-            around = some[0].first_ms - PUT_NEAR_LOAD_MS, max(one.last_ms for one in some) + PUT_NEAR_LOAD_MS
+            around = (
+                some[0].first_ms - MAX_PUT_TO_LOAD_GAP_MS,
+                max(one.last_ms for one in some) + MAX_PUT_TO_LOAD_GAP_MS,
+            )
             observer = _BurstObserver(some)
             yield list_runs(written_groups, peers.shards, names=peers.token_names, around=around, observer=observer)
 

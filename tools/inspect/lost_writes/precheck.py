@@ -45,7 +45,7 @@ def shards_in(outline: DiskOutline) -> set[int]:
     return {copy.shard for copy in outline.copies}
 
 
-def suspect_shards(disks: Iterable[OutlinedDisk]) -> set[int]:
+def shards_with_possible_loss(disks: Iterable[OutlinedDisk]) -> set[int]:
     """Return the shards for which the outlines do not rule out a loss."""
     suspect: set[int] = set()
     copies: defaultdict[int, list[tuple[OutlinedDisk, ShardAtLogEnd]]] = defaultdict(list)

@@ -50,7 +50,12 @@ from shardkv.tools.inspect.lost_writes.lineage import (
     has_expired,
     has_recovery_between,
 )
-from shardkv.tools.inspect.lost_writes.precheck import OutlinedDisk, shards_in, suspect_shards, was_running_at
+from shardkv.tools.inspect.lost_writes.precheck import (
+    OutlinedDisk,
+    shards_in,
+    shards_with_possible_loss,
+    was_running_at,
+)
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, pluralize, quote_bytes
@@ -266,7 +271,7 @@ class _LostWriteSearch:
         lost = _LostWriteCollection(self, "lost")
         kept = _LostWriteCollection(self, "kept")
         unserved = []
-        for shard, segments in groupby(sorted(self.database.segments, key=_shard), key=_shard):
+        for shard, segments in groupby(sorted(self.database.segments, key=_shard_of_segment), key=_shard_of_segment):
             if not self._compare_segments(list(segments), lost, kept):
                 unserved.append(shard)
         if unserved:
@@ -303,13 +308,13 @@ class _LostWriteSearch:
         return any(disk is side for side in self.sides.values())
 
     def _is_member(self, one: HistorySegment | PeerLog) -> bool:
-        group = None if _gid(one.disk) in self.retired else self.members.groups.get(_gid(one.disk))
+        group = None if _gid_of_disk(one.disk) in self.retired else self.members.groups.get(_gid_of_disk(one.disk))
         return group is not None and any(disk is one.disk for disk in group.disks)
 
     def _is_ancestor_log(self, log: PeerLog) -> bool:
         """Return whether the representative log of its group provably contains the history of `log`. A member's
         uncommitted tail does not count."""
-        side = self.sides.get(_gid(log.disk))
+        side = self.sides.get(_gid_of_disk(log.disk))
         # A disk has no outline if a part of it cannot be read, and then nothing is proved.
         if side is None or not {side.place, log.disk.place} <= self.outlines.keys():
             return False
@@ -329,7 +334,7 @@ class _LostWriteSearch:
         # been cut off, and never have had the writes.
         peer, incarnation = log.shape.peer, log.shape.incarnation
         has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
-        group = self.members.groups[_gid(side)]
+        group = self.members.groups[_gid_of_disk(side)]
         # A witness is a voter on the cluster's side that ran at this log's last write, and has committed beyond it.
         witnesses = sum(
             was_running_at(other.facts.journal, ours.time_ms)
@@ -368,10 +373,14 @@ class _LostWriteSearch:
         if self.outlines.keys() != self.logs.keys():
             return None
         disks = [
-            OutlinedDisk(_gid(log.disk), self.outlines[place], self._is_representative(log.disk), place in self.past)
+            OutlinedDisk(
+                _gid_of_disk(log.disk), self.outlines[place], self._is_representative(log.disk), place in self.past
+            )
             for place, log in self.logs.items()
         ]
-        return suspect_shards(disks).union(*(filter(self._is_repaired, shards_in(one.outline)) for one in disks))
+        return shards_with_possible_loss(disks).union(
+            *(filter(self._is_repaired, shards_in(one.outline)) for one in disks)
+        )
 
     def _without_redundant_logs(self, logs: list[PeerLog]) -> list[PeerLog]:
         """Return the logs that must be replayed, and note the others in `twins`.
@@ -397,7 +406,8 @@ class _LostWriteSearch:
         ours, theirs = self.outlines.get(one.disk.place), self.outlines[other.disk.place]
         # These decide which writes count and how they are judged, so they must be equal for one replay to serve both.
         alike = {
-            (_gid(log.disk), log.shape.last, self._is_member(log), self._commit_index(log)) for log in (one, other)
+            (_gid_of_disk(log.disk), log.shape.last, self._is_member(log), self._commit_index(log))
+            for log in (one, other)
         }
         # Exports may reach further back than the outline shows.
         if ours is None or len(alike) > 1 or theirs.has_exports:
@@ -455,7 +465,7 @@ class _LostWriteSearch:
         )
 
     def _commit_index(self, log: PeerLog) -> int:
-        disk, committed = log.disk, self._commitment(_gid(log.disk)).committed_through(log.shape)
+        disk, committed = log.disk, self._commitment(_gid_of_disk(log.disk)).committed_through(log.shape)
         # `later` is the second reading of a running peer, which may have committed more by then.
         if self._is_representative(disk) and disk.later and disk.later.shape:
             committed = max(committed, disk.later.shape.commit)
@@ -466,16 +476,18 @@ class _LostWriteSearch:
         try:
             answer = ask("writes", disk.place, shards=shards, only=None if only is None else sorted(only))
             rows = (row for some in answer for row in some["batch"])
-            damage = self.database.add(disk, _gid(disk), self._commit_index(log), rows)
+            damage = self.database.add(disk, _gid_of_disk(disk), self._commit_index(log), rows)
         except Unreadable as error:
             damage = [error.why]
         self.limits += [f"{disk.label}: {text}" for text in damage]
         # The unreadable part may have later writes, so "not written since" can no longer be proved.
         if damage and self._is_representative(disk):
-            self.sure.discard(_gid(disk))
+            self.sure.discard(_gid_of_disk(disk))
 
     def _commitment(self, gid: int) -> CommitProof:
-        return GroupHistory.of(gid, [log.disk for log in self.logs.values() if _gid(log.disk) == gid]).commitment()
+        return GroupHistory.of(
+            gid, [log.disk for log in self.logs.values() if _gid_of_disk(log.disk) == gid]
+        ).commitment()
 
     def _compare_segments(
         self, segments: list[HistorySegment], lost: _LostWriteCollection, kept: _LostWriteCollection
@@ -604,12 +616,12 @@ def _retired_group_caveats(group: ReplicaGroup) -> Iterator[str]:
             yield f"group {group.gid} was given up, and may have committed more on {names}: not at hand"
 
 
-def _gid(disk: InspectedDisk) -> int:
+def _gid_of_disk(disk: InspectedDisk) -> int:
     assert disk.owner is not None
     return disk.owner.gid
 
 
-def _shard(segment: HistorySegment) -> int:
+def _shard_of_segment(segment: HistorySegment) -> int:
     return segment.shard
 
 

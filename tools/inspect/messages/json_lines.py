@@ -30,7 +30,7 @@ def encode_line(value: Row) -> str:
     return json.dumps(value, separators=(",", ":")) + "\n"
 
 
-def write_object(value: Row, *, checked: bool = False) -> None:
+def write_json_line(value: Row, *, checked: bool = False) -> None:
     """Write `value` to standard output as one line of an answer. First raise `PeerStarted` if a stopped peer has
     started while it was read, unless the caller has already `checked` that."""
     if not checked:
@@ -40,7 +40,7 @@ def write_object(value: Row, *, checked: bool = False) -> None:
 
 def write_error(text: str, code: int) -> int:
     """Write the error line that ends an answer, with the message `text` and the exit `code`. Return `code`."""
-    write_object({"error": text, "exit": code}, checked=True)
+    write_json_line({"error": text, "exit": code}, checked=True)
     return code
 
 

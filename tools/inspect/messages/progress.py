@@ -29,7 +29,7 @@ def progress_rows_if_due(done: int, total: int) -> list[Row]:
     return [] if done % PROGRESS_INTERVAL_ENTRIES else [{"progress": [min(done, total), total]}]
 
 
-def consume_progress(answer: Iterable[Row], progress: ProgressCallback) -> Iterator[Row]:
+def divert_progress_rows(answer: Iterable[Row], progress: ProgressCallback) -> Iterator[Row]:
     """Pass a reader's reports to `progress`, and yield the rest of its answer."""
     for row in answer:
         if "progress" in row:

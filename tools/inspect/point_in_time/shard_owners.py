@@ -47,14 +47,14 @@ def authoritative_copy(
         return ShardAtTime(shard) if owner == NO_OWNER_GID else MissingShard(owner)
     # An owner that was not read may have newer rows. Only a copy from a later change than the controllers' overrules
     # it.
-    if owner and not _was_read(owner, groups) and copy.num <= controllers.num:
+    if owner and not _was_group_read(owner, groups) and copy.num <= controllers.num:
         return MissingShard(owner)
     # The shard is not on its way to another group: it is served (None), or was frozen to belong to no group (NOBODY).
     if copy.target is None or copy.target == NO_OWNER_GID:
-        return _copy_unless_outdated(copy, groups, owner)
+        return _shard_copy_unless_outdated(copy, groups, owner)
 
     # The shard was frozen for a move. Only the target can show that it has not been written there since.
-    if not _was_read(copy.target, groups):
+    if not _was_group_read(copy.target, groups):
         return MissingShard(copy.target)
     target = groups[copy.target]
     # If the target knows a later change, the shard has moved on from there. But a cancelled change raises a number too,
@@ -65,11 +65,11 @@ def authoritative_copy(
     return copy if copy.state == State.FROZEN else _find_shard_copy_in_transit(copy, groups[copy.gid], target)
 
 
-def _was_read(gid: int, groups: Mapping[int, GroupStateReader]) -> bool:
+def _was_group_read(gid: int, groups: Mapping[int, GroupStateReader]) -> bool:
     return gid in groups and groups[gid].found is not None
 
 
-def _copy_unless_outdated(
+def _shard_copy_unless_outdated(
     copy: ShardAtTime, groups: Mapping[int, GroupStateReader], owner: int | None
 ) -> ShardAtTime | MissingShard:
     """Return `copy`, which shows no pending move, or a `MissingShard` if the shard may have moved to a group that could
@@ -80,7 +80,7 @@ def _copy_unless_outdated(
     # The holder has given the copy, so `found` is set, and is tested only for its type.
     if owner is None or (holder.found and not holder.found.passed and not holder.sees_every_commit):
         for gid, group in groups.items():
-            if _was_read(gid, groups):
+            if _was_group_read(gid, groups):
                 continue
             knows_later_change = any(disk.nums.get(copy.shard, 0) > copy.num for disk in group.disks.values())
             if knows_later_change:  # nothing dates that move

@@ -1,7 +1,8 @@
 """The query behind `inspect log`: it filters the entries of a peer's log and formats them.
 
 The text is formatted here, in the process that reads the log, because sending one object per entry takes ten times as
-long. `dump_log` yields the text in blocks, so that several processes can share a long log (`reader_client.log_lines`).
+long. `dump_log` yields the text in blocks, so that several processes can share a long log
+(`reader_client.read_log_text_blocks`).
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from typing import Any
 
 from shardkv.config import shard_of
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import CorruptLog, read_base
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry, EntryKind
+from shardkv.raftlog.storage import CorruptLog, read_log_base
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, Entry, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.disk.entry_json import (
     COMMAND_NAMES,
@@ -183,7 +184,7 @@ def _operation_verb(one: DecodedOperation, style: DisplayStyle) -> str:
 # --- read entries ----------------------------------------------------------------------------------------------------
 
 
-def style_of(
+def display_style_of(
     peer: OpenPeer, shards: int | None = None, authors: bool = False, names: Row | None = None, **style: Any
 ) -> DisplayStyle:
     """Return the `DisplayStyle` for showing the entries of `peer`.
@@ -257,8 +258,8 @@ def dump_log(
 ) -> Iterator[Row]:
     """Yield the wanted entries as text.
 
-    `options` are the fields of `EntryFilter` and the arguments of `style_of`. `form` is table, jsonl, json (the same as
-    jsonl), diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the
+    `options` are the fields of `EntryFilter` and the arguments of `display_style_of`. `form` is table, jsonl, json (the
+    same as jsonl), diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and values in the
     outcomes), sizes (JSON with `operation_sizes`), or count for no text. With `outcomes`, each operation has its
     outcome. With `kept`, compacted entries come from the kept past. `lines` is {form, gid, runs [[first, last,
     peers]]}: the entries in these index ranges are known to be committed and not forked, and are rendered here by
@@ -278,7 +279,7 @@ def dump_log(
         # The recent past is loaded back to the first wanted index, and with None not at all.
         source = EntrySource(peer, conditions.get("first", 0) if kept else None)
         members = partial(format_member_change, source.members_before, peer.stamp.gid)
-        style = style_of(peer, **options, members=members, brief=form in ("table", "brief", "page"))
+        style = display_style_of(peer, **options, members=members, brief=form in ("table", "brief", "page"))
         wanted = _resolve_times_of_day(EntryFilter(**conditions), source)
         # A key's shard depends on the number of shards. The keys of the controllers are in no shard.
         if wanted.shard is not None and style.shards is None and not style.controller:
@@ -303,7 +304,7 @@ def dump_log(
             # changed.
             writer.feed_context(source.forwards(max(source.low, first - ENTRIES_PER_BLOCK), first - 1))
         if outcomes:  # all at once: a state stays open meanwhile, and a slow reader must not pin its pages
-            yield from list(writer.block(_with_outcomes(peer, style, first, last, form), last))
+            yield from list(writer.block(_replay_entries_with_outcomes(peer, style, first, last, form), last))
         else:
             yield from _format_blocks(
                 writer, source, range(first + reader * ENTRIES_PER_BLOCK, last + 1, readers * ENTRIES_PER_BLOCK), last
@@ -338,7 +339,7 @@ def _raise_for_damage(gaps: list[Gap]) -> None:
 def _log_begins_at_restore(peer: OpenPeer) -> bool:
     try:
         with peer.log.read() as txn:
-            return read_base(txn)[0] == RESTORED_GROUP_BASE
+            return read_log_base(txn)[0] == RESTORED_GROUP_BASE_LOG_ID
     except StoreError:  # the entries can be listed without the base
         return False
 
@@ -348,7 +349,7 @@ def _heading(peer: OpenPeer, style: DisplayStyle, wanted: EntryFilter, low: int,
     if low > high:
         # The log is empty, so only its base says how far it is compacted.
         with peer.log.read() as txn:
-            gone = read_base(txn)[0].index
+            gone = read_log_base(txn)[0].index
     # Compacted entries are worth a line only if the listing would have begun among them.
     if gone and wanted.first <= gone and wanted.tail is None:
         lines.append(
@@ -362,11 +363,11 @@ def _heading(peer: OpenPeer, style: DisplayStyle, wanted: EntryFilter, low: int,
     return [*lines, LOG_TABLE_HEADER]
 
 
-def _with_outcomes(
+def _replay_entries_with_outcomes(
     peer: OpenPeer, style: DisplayStyle, first: int, last: int, form: str
 ) -> Iterator[EntryWithOutcomes | Gap]:
-    from shardkv.tools.inspect.queries.full_replay import FullReplay, outcomes_of  # which takes long to load
-    from shardkv.tools.inspect.queries.key_changes import outcomes_with_values
+    from shardkv.tools.inspect.queries.full_replay import FullReplay, apply_for_outcomes  # which takes long to load
+    from shardkv.tools.inspect.queries.key_changes import apply_for_outcomes_with_values
 
     for step in FullReplay(peer, style.shards, since=first, whole_log=True).steps() if first <= last else ():
         if isinstance(step, Gap):
@@ -375,7 +376,10 @@ def _with_outcomes(
         elif step.entry.id.index > last:
             return
         elif step.entry.id.index >= first:
-            yield step.entry, outcomes_with_values(step, style) if form == "page" else outcomes_of(step)
+            yield (
+                step.entry,
+                apply_for_outcomes_with_values(step, style) if form == "page" else apply_for_outcomes(step),
+            )
 
 
 def _format_key(key: bytes) -> str:

@@ -35,7 +35,7 @@ from shardkv.ctrler.repairs import REPAIRS_KEY
 from shardkv.machine import versioned
 from shardkv.machine.shards import shard_key_prefix
 from shardkv.raftlog.codec import CodecError, pack_membership
-from shardkv.raftlog.storage import CorruptLog, read_applied, read_base, read_journal
+from shardkv.raftlog.storage import CorruptLog, read_applied, read_journal, read_log_base
 from shardkv.raftlog.types import ZERO_LOG_ID, Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.store.records import prefix_stop
@@ -50,13 +50,13 @@ from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.entry_text import format_member_change
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.read_facts import log_shape
-from shardkv.tools.inspect.disk.readable_entries import Gap, digest
+from shardkv.tools.inspect.disk.readable_entries import Gap, entry_digest
 from shardkv.tools.inspect.disk.stored_state import controller_record, open_state_view
 from shardkv.tools.inspect.messages.json_lines import MembersChanged, MoveStepEvent
 from shardkv.tools.inspect.queries import peer_info
 from shardkv.tools.inspect.text.formatting import Row
 
-ENTRIES_PER_OBJECT = 512
+ENTRIES_PER_JSON_LINE = 512
 """The maximum number of sketch rows, or of entry digests, in one yielded object."""
 
 
@@ -66,7 +66,7 @@ def trace_header(peer: OpenPeer) -> Row:
     voters: list[list[int]] = []
     if "log" in peer.engines:
         with peer.log.read() as log:
-            voters = pack_membership(read_base(log)[1])[0]
+            voters = pack_membership(read_log_base(log)[1])[0]
     return {"applied": [0, 0], **peer_info.peer_summary(peer), "voters": voters}
 
 
@@ -88,10 +88,10 @@ def log_sketch_rows(directory: Path) -> Iterator[Row]:
             if isinstance(entry, Entry):
                 events = events_of(entry) if entry.kind is EntryKind.MEMBERSHIP else ()
                 voters = next((one.voters for one in events if isinstance(one, MembersChanged)), None)
-                rows.append([entry.index, entry.term, digest(entry).hex(), entry.kind.name.lower(), voters])
+                rows.append([entry.index, entry.term, entry_digest(entry).hex(), entry.kind.name.lower(), voters])
             elif entry.damage:
                 rows.append([entry.first, entry.last, entry.text, "gap", None])
-            if len(rows) == ENTRIES_PER_OBJECT:
+            if len(rows) == ENTRIES_PER_JSON_LINE:
                 yield {"rows": rows}
                 rows = []
         yield {"rows": rows}
@@ -129,8 +129,10 @@ def read_event_trace(
             reads_past = compared != "log"
             # With None, the recent past is not loaded at all.
             source = EntrySource(peer, 1 if needed else None, to_read=reads_past)
-            yield from _entry_rows(peer, source, source.compacted(needed if reads_past else 0), "kept", bool(compared))
-            yield from _entry_rows(peer, source, source.log_entries(), "run", bool(compared))
+            yield from _trace_rows_of_entries(
+                peer, source, source.compacted(needed if reads_past else 0), "kept", bool(compared)
+            )
+            yield from _trace_rows_of_entries(peer, source, source.log_entries(), "run", bool(compared))
             yield {"type": "past", **source.available_range()}
 
 
@@ -157,7 +159,7 @@ def _last_index_caller_lacks(known: Sequence[tuple[int, int, int]], gid: int, ba
     return min([base, *(first - 1 for group, first, last in known if group == gid and last >= base)])
 
 
-def _entry_rows(
+def _trace_rows_of_entries(
     peer: OpenPeer, source: EntrySource, entries: Iterable[Entry | Gap], kind: str, compared: bool
 ) -> Iterator[Row]:
     """Yield the trace objects for `entries`: their events, their damaged gaps, and an object of type `kind` for each
@@ -181,14 +183,14 @@ def _entry_rows(
             continue
         term, index = entry.id
         # A run ends with its term, at a gap, or when it has enough digests for one object.
-        if run is None or run["term"] != term or run["last"] + 1 != index or len(digests) == ENTRIES_PER_OBJECT:
+        if run is None or run["term"] != term or run["last"] + 1 != index or len(digests) == ENTRIES_PER_JSON_LINE:
             if run is not None:
                 yield run | {"digests": b"".join(digests).hex()}
                 digests.clear()
             run = {"type": kind, "first": index, "last": index, "term": term, "from_ms": 0, "to_ms": 0}
         run["last"] = index
         if compared:
-            digests.append(digest(entry))
+            digests.append(entry_digest(entry))
         # Some entries, such as a leader's noop, have no time.
         if entry.time_ms:
             run["from_ms"] = run["from_ms"] or entry.time_ms

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from shardkv.raftlog.codec import loads_stored, unpack_entry
-from shardkv.raftlog.storage import index_key, read_base
+from shardkv.raftlog.storage import index_key, read_log_base
 from shardkv.raftlog.types import Entry
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_owner
 from shardkv.store.engine import CorruptRecord, ReadTxn
@@ -20,7 +20,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.disk.entry_json import DisplayStyle, describe_entry
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.readable_entries import Gap, index_range, read_batch
-from shardkv.tools.inspect.queries.dump_log import style_of
+from shardkv.tools.inspect.queries.dump_log import display_style_of
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted, check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -51,7 +51,7 @@ class LogTail:
         self._txnid = -1
         self._highest = 0
         with engine.read() as txn:
-            self.next = first if first is not None else (index_range(txn)[1] or read_base(txn)[0].index) + 1
+            self.next = first if first is not None else (index_range(txn)[1] or read_log_base(txn)[0].index) + 1
 
     def switch_engine(self, engine: LmdbEngine) -> None:
         """Continue from the same position in `engine`, after the log was reopened."""
@@ -96,7 +96,7 @@ class LogTail:
             for index in [index for index in self._seen if index >= first_replaced]:
                 del self._seen[index]
             self.next = first_replaced
-        base, _ = read_base(txn)
+        base, _ = read_log_base(txn)
         # The peer has compacted entries before they could be shown.
         if base.index >= self.next:
             news.append({"event": "compacted", "from": self.next, "to": base.index})
@@ -124,7 +124,7 @@ class LogTail:
         The search goes backwards: if an entry is unchanged, so are all entries before it. Compacted entries are
         ignored.
         """
-        base, _ = read_base(txn)
+        base, _ = read_log_base(txn)
         first = None
         for index in reversed(self._seen):
             if index <= base.index:
@@ -157,9 +157,9 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
         files = _log_inodes(directory)
 
         def begin(peer: OpenPeer) -> tuple[OpenPeer, DisplayStyle, LogTail]:
-            return peer, style_of(peer), LogTail(peer.log, first)
+            return peer, display_style_of(peer), LogTail(peer.log, first)
 
-        peer, style, tail = _open(directory, opened, begin)
+        peer, style, tail = _open_log_and_read(directory, opened, begin)
         name, running = peer.name, peer.running
         # `style.members` looks up earlier entries in `peer.log`, which `_reopen` closes.
         formatter = replace(style, members=None).make_formatter()
@@ -196,10 +196,10 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
 
 
 def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
-    _open(directory, opened, lambda peer: tail.switch_engine(peer.log))
+    _open_log_and_read(directory, opened, lambda peer: tail.switch_engine(peer.log))
 
 
-def _open(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
+def _open_log_and_read(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
     """Close the log in `opened`, open it again, and return `read(peer)`.
 
     Retry for up to `OPEN_RETRY_TIMEOUT_S` on `PeerStarted`, which means that the pages that were read may have been

@@ -27,13 +27,13 @@ from shardkv.raftlog.storage import (
     SlotEngine,
     init_empty_state,
     read_applied,
-    read_base,
     read_entries,
-    read_hard,
+    read_hard_state,
     read_live_slot,
+    read_log_base,
     state_tables,
 )
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry, EntryKind, LogId
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, Entry, EntryKind, LogId
 from shardkv.store.engine import CorruptRecord, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.export import import_peer
@@ -52,7 +52,7 @@ from shardkv.tools.inspect.disk.stored_state import (
     session_of,
     session_reply_row,
 )
-from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_window
+from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_undo_window
 from shardkv.tools.inspect.reader_failures import is_resource_error
 from shardkv.tools.inspect.text.formatting import Row, format_position
 from shardkv.wire.protocol import Command, KeyCommand
@@ -86,16 +86,16 @@ def extent_in_view(view: PeerView) -> PeerExtent:
     """Return the range of the log and the position of the stored state, as `view` sees them."""
     assert view.log is not None
     applied, _, state_hash = read_applied(view.meta)
-    base, _ = read_base(view.log)
+    base, _ = read_log_base(view.log)
     last = index_range(view.log)[1] or base.index
     replaced = False
     with suppress(CorruptRecord, CorruptLog):  # the code that reads the entries reports the damage
         replaced = not log_continues_state(view.log, applied)
-    return PeerExtent(base, last, max(read_hard(view.log).commit, applied.index), applied, state_hash, replaced)
+    return PeerExtent(base, last, max(read_hard_state(view.log).commit, applied.index), applied, state_hash, replaced)
 
 
 @contextmanager
-def open_scratch_state(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Replayer]:
+def open_scratch_replayer(peer: OpenPeer, shards: int | None, folder: Path | None = None) -> Iterator[Replayer]:
     """Open a `Replayer` that writes to a scratch database on disk.
 
     It starts from the state in `folder`, which `import_export_file` has created, or from an empty state in a temporary
@@ -239,7 +239,7 @@ class FullReplay:
         if here.base.index == 0 or self._since > here.stored.index:
             return []
         kept = kept_exports(self._peer.directory)
-        with open_window(self._peer, self._shards) as window:
+        with open_undo_window(self._peer, self._shards) as window:
             if kept and window.checkpoint_for_index(self._since - 1).index < max(self._since, 1):
                 return []
         first = max((index for index in kept if index < self._since), default=0)
@@ -273,13 +273,13 @@ class FullReplay:
             self._limits.append(f"a snapshot of index {there.stored.index} is replacing this log")
             # `there.committed` includes the snapshot. Of the old log, only what its own commit index covers is certain.
             if not self._whole_log:
-                last = min(last, read_hard(view.log).commit)
+                last = min(last, read_hard_state(view.log).commit)
         self._check_continuity(view, there, name)
 
         window = UndoWindow(source, view, self._shards)
         kept = self._undo_log_start(window, there, low)
-        self._is_restored |= there.base == RESTORED_GROUP_BASE or (
-            kept == RESTORED_GROUP_BASE.index and window.first == RESTORED_GROUP_BASE
+        self._is_restored |= there.base == RESTORED_GROUP_BASE_LOG_ID or (
+            kept == RESTORED_GROUP_BASE_LOG_ID.index and window.first == RESTORED_GROUP_BASE_LOG_ID
         )
         # The entries up to there are not wanted, so skipping them is no limit.
         if self._since > kept > self._last_index_done:
@@ -311,7 +311,7 @@ class FullReplay:
 
     def _start_from_empty(self, source: OpenPeer, window: UndoWindow, there: PeerExtent) -> Replay:
         """Return a `Replay` that starts from the empty state, for a log that is complete from entry 1."""
-        player = self._held.enter_context(open_scratch_state(source, self._shards))
+        player = self._held.enter_context(open_scratch_replayer(source, self._shards))
         log = window.view.log
         assert log is not None
         # The flushed states belong to this log only if it leads to the stored one. `_continues` reports if it does not.
@@ -426,7 +426,7 @@ class FullReplay:
 
     def _skip_to(self, index: int) -> None:
         if index > self._last_index_done:
-            if self._is_restored and index == RESTORED_GROUP_BASE.index:
+            if self._is_restored and index == RESTORED_GROUP_BASE_LOG_ID.index:
                 self._limits.append("earlier writes, because the past begins with a restore from a backup")
             else:
                 self._limits.append(
@@ -443,7 +443,7 @@ class FullReplay:
 # --- what an operation did -------------------------------------------------------------------------------------------
 
 
-def outcomes_of(step: ReplayStep) -> list[Row | None]:
+def apply_for_outcomes(step: ReplayStep) -> list[Row | None]:
     """Apply the entry of `step`, and return the outcome of each of its operations. An unknown outcome is None."""
     if (player := step.player) is None:
         return [outcome_from_session(step.later, one.operation, one.command) for one in operations_of(step.entry)]

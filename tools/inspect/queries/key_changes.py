@@ -13,19 +13,19 @@ from shardkv.tools.inspect.disk.entry_json import DisplayStyle, salted_hash_and_
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply
 from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
-from shardkv.tools.inspect.queries.full_replay import ReplayStep, operations_of, outcomes_of
+from shardkv.tools.inspect.queries.full_replay import ReplayStep, apply_for_outcomes, operations_of
 from shardkv.tools.inspect.text.controller_records import format_record
 from shardkv.tools.inspect.text.formatting import BROWSER_VALUE_MAX_BYTES, Row, format_multiline
 
 
-def outcomes_with_values(step: ReplayStep, style: DisplayStyle) -> list[Row | None]:
-    """Apply an entry like `outcomes_of`, and add the values of its keys to the outcomes.
+def apply_for_outcomes_with_values(step: ReplayStep, style: DisplayStyle) -> list[Row | None]:
+    """Apply an entry like `apply_for_outcomes`, and add the values of its keys to the outcomes.
 
     If the state is known, an outcome has only `text` and `values`: [before, after] for each key of `keys_in`. Each of
     the two is [version, value, expires_ms], or a string that says why there is no value.
     """
     if (player := step.player) is None:
-        return outcomes_of(step)
+        return apply_for_outcomes(step)
     player.begin_entry(step.entry)
     found: list[Row | None] = []
     for operation, command, _ in operations_of(step.entry):
@@ -46,10 +46,15 @@ def _before_and_after_values(
         # Only a ttl needs the shard's exact time, and settling a record is slow.
         has_ttl = (old and old.expires_ms) or (new and new.expires_ms)
         record = player.record(applied.shard) if has_ttl else player.machine.record(player.view, applied.shard)
-        yield _display_value(record, key, old, time_ms, style), _display_value(record, key, new, time_ms, style)
+        yield (
+            _key_state_for_display(record, key, old, time_ms, style),
+            _key_state_for_display(record, key, new, time_ms, style),
+        )
 
 
-def _display_value(record: ShardRecord, key: bytes, row: StoredRow | None, time_ms: int, style: DisplayStyle) -> object:
+def _key_state_for_display(
+    record: ShardRecord, key: bytes, row: StoredRow | None, time_ms: int, style: DisplayStyle
+) -> object:
     if record.state not in (State.SERVING, State.FROZEN):
         return "not in this group"
     if row is None:

@@ -14,8 +14,8 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.tools.inspect.disk.entry_events import COPY_ONLY_MOVE_STEPS, events_of
 from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.readable_entries import Gap, digest
-from shardkv.tools.inspect.disk.undo_window import open_window
+from shardkv.tools.inspect.disk.readable_entries import Gap, entry_digest
+from shardkv.tools.inspect.disk.undo_window import open_undo_window
 from shardkv.tools.inspect.messages.json_lines import MoveStepEvent
 from shardkv.tools.inspect.queries.full_replay import extent_in_view
 from shardkv.tools.inspect.text.formatting import Row
@@ -27,7 +27,7 @@ def summarize_moves(directory: Path, shards: int | None) -> Row:
 
     Raises `StoreError` if any entry or row is damaged.
     """
-    with open_peer(directory) as peer, open_window(peer, shards) as window:
+    with open_peer(directory) as peer, open_undo_window(peer, shards) as window:
         view = window.view
         here = extent_in_view(view)
         # Such a log does not lead to the stored state, so its entries say nothing certain about it.
@@ -45,7 +45,7 @@ def summarize_moves(directory: Path, shards: int | None) -> Row:
             # The digests carry no indexes, so no entry may be missing, whether or not the source reports a gap.
             if isinstance(entry, Gap) or entry.index != last:
                 raise CorruptLog(f"entry {last} cannot be read")
-            digests += digest(entry)
+            digests += entry_digest(entry)
             if entry.kind is EntryKind.COMMAND:
                 for event in events_of(entry):
                     # Steps that only copy rows do not hand a shard over.

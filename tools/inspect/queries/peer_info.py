@@ -15,11 +15,11 @@ from shardkv.raftlog.storage import (
     EMPTY_MEMBERSHIP,
     CorruptLog,
     read_applied,
-    read_base,
-    read_hard,
+    read_hard_state,
     read_hard_state_copies,
     read_journal,
     read_live_slot,
+    read_log_base,
     read_snapshot_install_intent,
     read_start_count,
 )
@@ -31,7 +31,7 @@ from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_p
 from shardkv.tools.inspect.disk.readable_entries import index_range, readable_bounds
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import StateView, controller_record, log_continues_state, open_state_view
-from shardkv.tools.inspect.disk.undo_window import open_window
+from shardkv.tools.inspect.disk.undo_window import open_undo_window
 from shardkv.tools.inspect.disk.verify import damaged_records, record_count
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_noun_with_numbers, pluralize
@@ -140,7 +140,7 @@ def peer_summary(peer: OpenPeer) -> Row:
     if not peer.without_log:
         with peer.log.read() as log:
             row |= _log_summary(log)
-            members = read_base(log)[1]
+            members = read_log_base(log)[1]
     if not peer.without_state:
         with peer.view() as view:
             applied, applied_members, state_hash = read_applied(view.meta)
@@ -153,7 +153,7 @@ def peer_summary(peer: OpenPeer) -> Row:
 
 
 def _log_summary(log: ReadTxn) -> Row:
-    hard, base, intent = read_hard(log), read_base(log)[0], read_snapshot_install_intent(log)
+    hard, base, intent = read_hard_state(log), read_log_base(log)[0], read_snapshot_install_intent(log)
     first, last = readable_bounds(log) or (None, base)
     return {
         "boot": read_start_count(log),
@@ -214,7 +214,7 @@ def _undo_log_info(peer: OpenPeer) -> Row:
     size = None
     with suppress(OSError):
         size = sum(DiskFiles(peer.directory / PAST_DIR_NAME).sizes().values())
-    with open_window(peer, kinds=()) as window:
+    with open_undo_window(peer, kinds=()) as window:
         return {"first": list(window.first), "time_ms": window.time_ms or None, "bytes": size}
 
 

@@ -19,7 +19,7 @@ from shardkv.tools.backup.source import PeerStateShardRows, checked_rows
 from shardkv.tools.inspect.disk.entry_json import decoded_operation
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.readable_entries import digest
+from shardkv.tools.inspect.disk.readable_entries import entry_digest
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import Replayer, open_overlay_replayer
 from shardkv.tools.inspect.disk.token_names import author_display_name
@@ -131,7 +131,7 @@ def shard_change_counts(directory: Path, shards: int, read_keys_of: Sequence[int
 
 
 def _entry_digest_row(entry: Entry) -> Row:
-    return {"index": entry.id.index, "digest": digest(entry).hex()}
+    return {"index": entry.id.index, "digest": entry_digest(entry).hex()}
 
 
 def _possible_writes(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]:

@@ -55,7 +55,7 @@ from shardkv.tools.inspect.queries.full_replay import (
     check_no_gap_after_export,
     extent_in_view,
     import_export_file,
-    open_scratch_state,
+    open_scratch_replayer,
     read_extent,
 )
 from shardkv.tools.inspect.queries.peer_info import configuration_fields_of_state
@@ -140,7 +140,7 @@ def open_replayed_state(peer: OpenPeer, target: ReplayTarget) -> Iterator[tuple[
     if not from_stored:
         source = _replay_from_start
     elif index < here.stored.index:
-        source = _replay_from_history
+        source = _replay_from_past_or_export
     else:
         source = _replay_from_stored
     with source(peer, target) as reached:
@@ -159,7 +159,7 @@ def open_replayed_state(peer: OpenPeer, target: ReplayTarget) -> Iterator[tuple[
             here.last,
             shards_known,
         )
-        summary = _summary(then, reached, max(here.committed, target.committed))
+        summary = _replayed_state_summary(then, reached, max(here.committed, target.committed))
         if peer.is_controller:
             summary["config"] = configuration_fields_of_state(then, target.shards)
         yield then, {**summary, **_compare_with_stored(peer, here, player, from_stored)}
@@ -183,7 +183,7 @@ def _export_for_verifying_state(peer: OpenPeer, here: PeerExtent, index: int) ->
 
 
 @contextmanager
-def _replay_from_history(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
+def _replay_from_past_or_export(peer: OpenPeer, target: ReplayTarget) -> Iterator[_ReplayedState]:
     """Compute a state that is older than the stored state, from the peer's recent past or its kept exports."""
     here = read_extent(peer)
     to = _resolve_index(target, here)
@@ -258,7 +258,7 @@ def _replay_from_start(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Replay
             else:
                 with peer.log.read() as txn:
                     log_continues_state(txn, there.stored)  # raises if the log contradicts the export
-        player = stack.enter_context(open_scratch_state(peer, target.shards, folder))
+        player = stack.enter_context(open_scratch_replayer(peer, target.shards, folder))
         first = player.at.index
         # The export is later than the wanted index, and a replay only goes forwards.
         if first > to:
@@ -300,7 +300,7 @@ def _replay_from_stored(peer: OpenPeer, target: ReplayTarget) -> Iterator[_Repla
             yield _ReplayedState(here, player, f"{STORED_STATE_PHRASE}, as of index {stored.index}", stored.index)
 
 
-def _summary(then: StateView, reached: _ReplayedState, committed: int) -> Row:
+def _replayed_state_summary(then: StateView, reached: _ReplayedState, committed: int) -> Row:
     table = then.machine.shard_table(then.txn) if then.shards_known else []
     at = reached.player.at
     return {
@@ -344,11 +344,13 @@ def _compare_with_stored(peer: OpenPeer, here: PeerExtent, player: Replayer, fro
         with peer.view() as view:
             if read_applied(view.meta)[0] == here.stored:  # else a running peer has written its state again
                 row["compared"] = "rows"
-                findings += islice(differences(player.machine, player.view, view.state), MAX_DIFFERENCES_SHOWN)
+                findings += islice(
+                    describe_state_differences(player.machine, player.view, view.state), MAX_DIFFERENCES_SHOWN
+                )
     return {**row, "findings": findings}
 
 
-def differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -> Iterator[str]:
+def describe_state_differences(machine: VersionedMachine, replayed: ReadTxn, stored: ReadTxn) -> Iterator[str]:
     """Yield a sentence for each difference between the shards of the states `replayed` and `stored`. The key prefix
     (scope) under which a shard's rows are stored is ignored."""
     for shard in range(machine.shard_count(replayed)):

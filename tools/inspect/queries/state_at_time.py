@@ -22,7 +22,7 @@ from shardkv.machine import versioned
 from shardkv.machine.shards import State, arrival_config_num, recorded_shards, shard_key_prefix
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_entries, read_group_and_wall_time, read_last_applied_time, read_start_count
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, EntryKind
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, EntryKind
 from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.floor import min_config_num_for_change_counter
@@ -31,7 +31,7 @@ from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_log, o
 from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import Replayer, controller_record, open_overlay_replayer
-from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_window
+from shardkv.tools.inspect.disk.undo_window import UndoWindow, open_undo_window
 from shardkv.tools.inspect.messages.json_lines import MoveStepEvent
 from shardkv.tools.inspect.messages.row_spool import write_rows
 from shardkv.tools.inspect.messages.time_query import (
@@ -119,7 +119,7 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
 def shard_handovers(directory: Path, shards: int, last: int) -> Iterator[Row]:
     """Yield each freeze and install of a shard in the peer's undo window, up to index `last`, as the fields of a
     `MoveStepEvent`. Some may have had no effect."""
-    with open_peer(directory) as peer, open_window(peer, shards) as window:
+    with open_peer(directory) as peer, open_undo_window(peer, shards) as window:
         for entry in window.entries(window.first.index + 1, last):
             for move in events_of(entry):
                 if isinstance(move, MoveStepEvent) and move.step in ("freeze", "install"):
@@ -143,7 +143,7 @@ def group_at(
     only if `with_undecided` is true.
     """
     wanted = KeyRange(bytes.fromhex(keys[0]), None if keys[1] is None else bytes.fromhex(keys[1]), keys[2])
-    with open_peer(directory) as peer, open_window(peer, shards) as window:
+    with open_peer(directory) as peer, open_undo_window(peer, shards) as window:
         found = (
             _position_at_time(window, at_ms, committed, with_undecided) if index is None else GroupStateAtTime(index)
         )
@@ -179,7 +179,9 @@ def _position_at_time(window: UndoWindow, at_ms: int, committed: int, with_undec
             # If no entry has one either, nothing shows that the state is too late.
             times = (entry.time_ms for entry in window.entries(index + 1, last) if entry.time_ms)
             if (earliest_ms := start.time_ms or next(times, 0)) > at_ms:
-                return GroupStateAtTime(earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_GROUP_BASE)
+                return GroupStateAtTime(
+                    earliest_ms=earliest_ms, is_before_restore=start.at == RESTORED_GROUP_BASE_LOG_ID
+                )
         else:
             index = 0  # the whole history is there, so the search can begin with the empty state
     for entry in window.entries(index + 1, last):

@@ -15,7 +15,7 @@ from shardkv.machine.shards import arrival_config_num
 from shardkv.machine.versioned import decode_row
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.storage import check_level
-from shardkv.raftlog.types import RESTORED_GROUP_BASE, Entry
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, Entry
 from shardkv.tools.inspect.disk.entry_json import decoded_operation, keys_in
 from shardkv.tools.inspect.disk.lazy_replay import DeferredReplay
 from shardkv.tools.inspect.disk.operation_effects import apply
@@ -75,7 +75,7 @@ def write_counts(
         # The time matters only if the window begins later than the caller has asked for, and a quick scan does not
         # claim to be complete. If the first state has no time, that of the next entry stands in.
         # Nobody could write earlier.
-        follows_restore = start == RESTORED_GROUP_BASE.index and window.first == RESTORED_GROUP_BASE
+        follows_restore = start == RESTORED_GROUP_BASE_LOG_ID.index and window.first == RESTORED_GROUP_BASE_LOG_ID
         start_ms = 0 if start == after or around or follows_restore else window.time_ms or next(times, None)
         end = start
         replay = None
@@ -103,8 +103,8 @@ def write_counts(
             # The other entries change no wanted key. `replay.state_before` catches up on them when it needs a later
             # state.
             if wanted in entry.data:
-                replay = replay or stack.enter_context(_replay_from(window, entry.index, last))
-                rows += _count_keys_changed_by_entry(
+                replay = replay or stack.enter_context(_open_deferred_replay(window, entry.index, last))
+                rows += _apply_entry_and_count_keys(
                     replay.state_before(entry.index), entry, wanted, watched, author, values_of
                 )
             if len(rows) >= (ROWS_PER_PAGE if values_of is None else 1):  # values may be large
@@ -130,13 +130,13 @@ def put_batch_times(directory: Path, after: int, since_ms: int, until_ms: int) -
 
 
 @contextmanager
-def _replay_from(window: UndoWindow, first: int, last: int) -> Iterator[DeferredReplay]:
+def _open_deferred_replay(window: UndoWindow, first: int, last: int) -> Iterator[DeferredReplay]:
     entries = partial(window.entries, last=last)
     with window.replayer_at(first - 1) as player, closing(DeferredReplay(player, window, entries)) as replay:
         yield replay
 
 
-def _count_keys_changed_by_entry(
+def _apply_entry_and_count_keys(
     player: Replayer,
     entry: Entry,
     prefix: bytes,

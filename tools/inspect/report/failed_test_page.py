@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from shardkv.places import parse_peer_name
 from shardkv.tools.common.failure_page import CLEANUP_BEGINS_TEXT, FailureMoment
-from shardkv.tools.common.page import group_name
+from shardkv.tools.common.page import group_heading
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_ERROR, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.scenario_events import is_teardown, peer_of_disk
@@ -27,7 +27,7 @@ def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMo
     if of_peers:  # later failures of peers may only follow from the first
         check, gid = of_peers[0]
         what = f"{check.who} {check.text.partition(':')[0]}"
-        moment = replace(moment, time_ms=check.time_ms, what=what, groups=[group_name(gid)], lanes=[check.who])
+        moment = replace(moment, time_ms=check.time_ms, what=what, groups=[group_heading(gid)], lanes=[check.who])
         # The error itself is then a traceback, or does not name the peer.
         if any(
             (known.peer, known.time_ms, known.how) == (check.who, check.time_ms, EXIT_BY_ERROR)

@@ -9,7 +9,7 @@ from math import inf
 from pathlib import Path
 
 from shardkv.shell import command
-from shardkv.tools.common.page import Axis, Card, group_name
+from shardkv.tools.common.page import Axis, Card, group_heading
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE
@@ -69,9 +69,9 @@ class CardBuilder:
         since_ms, until_ms = (one.since_ms, one.until_ms) if one.since_ms else self._date_from_entries(one)
         when, label = "no disk says when", _LABEL_BY_INCIDENT_KIND[one.kind]
         if since_ms:
-            when = _format_second(since_ms)
+            when = _format_hh_mm_ss(since_ms)
         elif one.earliest_ms:
-            when = f"after {_format_second(one.earliest_ms)}"
+            when = f"after {_format_hh_mm_ss(one.earliest_ms)}"
         else:
             label += ", time unknown"
         is_bounded = one.kind == "outage" or not since_ms
@@ -92,7 +92,7 @@ class CardBuilder:
             self._chart_span(since_ms, until_ms) if since_ms else None,
             self._chart_span(one.earliest_ms, one.latest_ms) if is_bounded else None,
             label,
-            [group_name(gid) for gid in one.groups],
+            [group_heading(gid) for gid in one.groups],
             one.peers,
             FORK_TAB_TITLE if self._fork_time_range(one) else "",
             [(word, text) for word, text in details if text],
@@ -150,9 +150,9 @@ class CardBuilder:
     def _event_card(self, event: Event, title: str) -> Card:
         return Card(
             title,
-            when=_format_second(event.sort_time()),
+            when=_format_hh_mm_ss(event.sort_time()),
             during=self._chart_span(event.sort_time(), event.until_ms or event.likely_until_ms or event.sort_time()),
-            groups=[group_name(event.gid)],
+            groups=[group_heading(event.gid)],
             lanes=[event.peer],
             details=[("Time, UTC", format_time(event.time_ms)), ("Event", event.text)],
         )
@@ -164,11 +164,13 @@ class CardBuilder:
             # The verdict may have no journal of a damaged disk, and then cannot name it among those that ended
             # together.
             is_unread = event.peer in damaged and not event.until_ms and not event.likely_until_ms
-            if not any((is_unread or event.peer in one.peers) and _overlaps(event, one) for one in incidents):
+            if not any(
+                (is_unread or event.peer in one.peers) and _event_overlaps_incident(event, one) for one in incidents
+            ):
                 back = "" if event.until_ms or not event.is_interval else ", and its disk was not started again"
                 fate = "exited with an error" if event.run and event.run.error else "crashed or was killed"
                 card = self._event_card(event, f"{event.peer} {fate}{back}")
-                card = card._replace(when=_format_second(event.likely_until_ms or event.until_ms or event.time_ms))
+                card = card._replace(when=_format_hh_mm_ss(event.likely_until_ms or event.until_ms or event.time_ms))
                 yield card._replace(
                     details=list(zip(("When", "Role", "Recovery"), crashes.describe_crash(event), strict=True))
                 )
@@ -183,7 +185,7 @@ class CardBuilder:
             if event.kind == "deposed":
                 fates[key] = event, _DEPOSED_TEXT_BY_CAUSE[event.cause]
             elif event.kind == "pause" or event.cause == NO_MAJORITY_CAUSE:
-                if not any(one.kind == "outage" and _overlaps(event, one) for one in incidents):
+                if not any(one.kind == "outage" and _event_overlaps_incident(event, one) for one in incidents):
                     fates.setdefault(
                         key, (event, "was paused" if event.kind == "pause" else _NO_MAJORITY_STEP_DOWN_TEXT)
                     )
@@ -200,11 +202,11 @@ class CardBuilder:
                 yield self._event_card(event, f"group {event.gid}: {event.text}")
 
 
-def _format_second(time_ms: int) -> str:
+def _format_hh_mm_ss(time_ms: int) -> str:
     return time_of_day(time_ms).partition(".")[0]
 
 
-def _overlaps(event: Event, one: Incident) -> bool:
+def _event_overlaps_incident(event: Event, one: Incident) -> bool:
     if one.kind not in ("outage", "ended-together") or event.gid not in one.groups:
         return False
     end_ms = (event.until_ms or inf) if event.is_interval else event.time_ms

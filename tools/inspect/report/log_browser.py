@@ -15,7 +15,7 @@ from pathlib import Path
 
 from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
-from shardkv.tools.common.page import Widget, group_name
+from shardkv.tools.common.page import HtmlBlock, group_heading
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.group_history import count_later_controller_renewals
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
@@ -47,7 +47,7 @@ def log_browser(
     events: Sequence[Event],
     incidents: Sequence[Incident],
     paths: Sequence[Path],
-) -> Widget | None:
+) -> HtmlBlock | None:
     """Build the log browser widget for the HTML page, or return None if no peer has a log. `paths` are the directories
     to put into suggested commands."""
     logs = [trace for trace in traces if trace.head.last.index]
@@ -60,7 +60,7 @@ def log_browser(
     rest = {
         "limits": [*map(escape_unprintable, dict.fromkeys(excerpt.limits)), KEY_FILTER_LIMIT_NOTE],
         "partial": partial if left_out > 0 else "",
-        "names": {gid: group_name(gid) for gid in {0, *(trace.gid for trace in traces)}},
+        "names": {gid: group_heading(gid) for gid in {0, *(trace.gid for trace in traces)}},
         "disks": [_encode_disk(trace, traces) for trace in logs],
         "events": [*_encode_events(events), *_incident_markers(incidents)],
         # A configuration whose entry is not known to be committed may never have counted.
@@ -69,7 +69,7 @@ def log_browser(
     packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(excerpt.entries)}]]".encode())).decode()
     style, markup, script = (Path(__file__).with_suffix(end).read_text("utf-8") for end in (".css", ".html", ".js"))
     data = f'<script id="packed" type="text/plain">{packed}</script>'
-    return Widget("Log", f'<style>{style}</style>{markup}{data}<script type="module">{script}</script>')
+    return HtmlBlock("Log", f'<style>{style}</style>{markup}{data}<script type="module">{script}</script>')
 
 
 def _encode_events(events: Sequence[Event]) -> Iterator[list[object]]:

@@ -20,14 +20,14 @@ from shardkv.tools.common.page import (
     Axis,
     Block,
     Grid,
+    HtmlBlock,
     Lane,
     Lanes,
     Page,
     Span,
     SpanKind,
-    Widget,
     WriteRates,
-    group_name,
+    group_heading,
     role_spans,
 )
 from shardkv.tools.inspect.cluster.group_history import Fork, GroupHistory, group_histories
@@ -64,7 +64,7 @@ MAX_CONFIG_LANES = 50
 CHART_FRACTION_AFTER_FINAL_CRASH = 0.08
 """The minimum fraction of the timeline that is drawn after a crash with no later start, so that the crash's open-ended
 bar is visible. It does not apply while a peer is running, or if the chart ends with a test."""
-FOLLOWER_NOTICE_DELAY_S = 1.0
+STEP_DOWN_DETECTION_S = 1.0
 """The time within which a running follower usually notices that its leader has stepped down."""
 MAX_WRITE_RATE_BUCKETS = 50_000
 """The maximum number of time buckets of write counts in the chart. In a long run, each bucket covers a longer time."""
@@ -128,11 +128,11 @@ LOG_CHART_SPAN_KINDS = (
 )
 
 
-def page(
+def build_timeline_page(
     traces: Sequence[PeerTrace],
     found: Sequence[Event],
     configs: Sequence[Configuration],
-    browser: Widget | None = None,
+    browser: HtmlBlock | None = None,
     old: Sequence[PeerTrace] = (),
     forks: Mapping[int, Sequence[Fork]] | None = None,
     activity: WriteActivity | None = None,
@@ -242,7 +242,7 @@ def _write_rates(activity: WriteActivity, begin: int) -> WriteRates:
     counts: dict[str, list[tuple[int, int, int]]] = {}
     for gid, ticks in activity.ticks.items():
         steps = ((n, list(some)) for n, some in groupby(ticks, lambda tick: (tick.time_ms - zero_ms) // step_ms))
-        counts[group_name(gid)] = [
+        counts[group_heading(gid)] = [
             (n, sum(tick.written for tick in some), sum(tick.deleted for tick in some)) for n, some in steps
         ]
     return WriteRates((zero_ms - begin) / 1000, step_ms / 1000, counts)
@@ -335,7 +335,7 @@ def _peer_lanes(
             event.term: event.time_ms for event in shown if event.gid == gid and event.cause == NO_MAJORITY_CAUSE
         }
         # A configuration names the peers as of the group's join, so it counts only if no log names any.
-        members = _is_still_member_by_name(group) or {
+        members = _still_member_by_peer_name(group) or {
             name: True for its_gid, name in sorted(configured) if its_gid == gid
         }
         for trace in group:
@@ -343,7 +343,7 @@ def _peer_lanes(
             is_member = members.get(peer_name(gid, trace.head.peer), True)
             # The old disk of a removed peer already says so in its name.
             name = trace.name if is_member or trace.name.endswith(REMOVED_PEER_SUFFIX) else f"{trace.name} (removed)"
-            yield Lane(name, _lifetime_spans(events[trace.name], step_down_times, begin, end), group_name(gid))
+            yield Lane(name, _disk_lane_spans(events[trace.name], step_down_times, begin, end), group_heading(gid))
         yield from _unread_peer_lanes(gid, group, members, end)
 
 
@@ -354,10 +354,10 @@ def _unread_peer_lanes(gid: int, group: Sequence[PeerTrace], members: Mapping[st
     with_disk = {trace.name for trace in group} | _removed_peer_names(group, members)
     for name in sorted(members.keys() - with_disk):
         kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
-        yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_name(gid))
+        yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_heading(gid))
 
 
-def _is_still_member_by_name(group: Sequence[PeerTrace]) -> dict[str, bool]:
+def _still_member_by_peer_name(group: Sequence[PeerTrace]) -> dict[str, bool]:
     """Map the name of each peer that any log of the group lists as a member to whether it is still a member at the end
     of the newest log."""
     found: dict[str, bool] = {}
@@ -376,7 +376,7 @@ def _removed_peer_names(group: Sequence[PeerTrace], members: Mapping[str, bool])
     return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head.peer), True)}
 
 
-def _lifetime_spans(events: Sequence[Event], step_down_times: Mapping[int, int], begin: int, end: float) -> list[Span]:
+def _disk_lane_spans(events: Sequence[Event], step_down_times: Mapping[int, int], begin: int, end: float) -> list[Span]:
     """Return the bars and markers for one disk's lane, from its `events`.
 
     `step_down_times` maps a term to the time at which its leader stepped down for lack of a majority.
@@ -444,7 +444,7 @@ def _spans_following_former_leader(
     so that the peer may have been paused."""
     silences = []
     for (since, role, term), (until, _, _) in pairwise([*role_changes, (end, "", 0)]):
-        if role == "follower" and since < step_down_times.get(term, inf) < until - FOLLOWER_NOTICE_DELAY_S:
+        if role == "follower" and since < step_down_times.get(term, inf) < until - STEP_DOWN_DETECTION_S:
             silences.append((step_down_times[term], until, term))
     return silences
 
@@ -465,7 +465,7 @@ def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[
         spans += _mark_forks(trace, forks.get(trace.gid, ()), most, groups[trace.gid].commitment())
         spans.append(Span("applied", 0, applied / most, f"has the effects of 1 to {applied} on disk"))
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
-        heading = f"{group_name(trace.gid)}, {most:,} entries"
+        heading = f"{group_heading(trace.gid)}, {most:,} entries"
         lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=most))
     return Lanes(
         "Logs on disk",
@@ -552,6 +552,6 @@ def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | N
             *(time, event.peer, event.kind, str(event.term or ""), text),
             at=max((event.time_ms or event.order_ms) - axis.zero_ms, 0) / 1000,
             bad=event.kind in ("crash", "error", FAILED_CHECK_EVENT_KIND, TEST_FAILURE_EVENT_KIND),
-            group="" if event.gid == NO_GROUP else group_name(event.gid),
+            group="" if event.gid == NO_GROUP else group_heading(event.gid),
         )
     return grid

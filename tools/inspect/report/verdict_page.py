@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.tools.common.failure_page import show_failure, step_cards
+from shardkv.tools.common.failure_page import page_with_failure, step_cards
 from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Verdict
@@ -24,7 +24,7 @@ from shardkv.tools.inspect.report.failed_test_page import failure_moment
 from shardkv.tools.inspect.report.incident_cards import CardBuilder
 from shardkv.tools.inspect.report.log_browser import log_browser
 from shardkv.tools.inspect.report.log_excerpt import read_excerpt
-from shardkv.tools.inspect.report.timeline_page import page, time_axis
+from shardkv.tools.inspect.report.timeline_page import build_timeline_page, time_axis
 from shardkv.tools.inspect.report.verdict_text import (
     PEER_TABLE_COLUMNS,
     SEVERITY_LABELS,
@@ -41,7 +41,7 @@ from shardkv.tools.inspect.timeline.merge_events import Event, configurations, t
 from shardkv.tools.inspect.timeline.scenario_events import merge_scenario
 
 
-def traces_of(verdict: Verdict) -> list[PeerTrace]:
+def read_peer_traces(verdict: Verdict) -> list[PeerTrace]:
     """Read a trace of each readable peer of the verdict's cluster. Unreadable peers are skipped, because the verdict
     already reports them."""
     found: dict[tuple[int, int], PeerTrace] = {}
@@ -94,7 +94,7 @@ class VerdictWithMassWrites:
         whole = self._timeline(events, record, redact, hide) if self._traces else Page("What happened", [])
         whole = self._with_verdict(whole)
         if record and record.failure:
-            return show_failure(whole, record.failure, record.run, record.steps, failure_moment(record, events))
+            return page_with_failure(whole, record.failure, record.run, record.steps, failure_moment(record, events))
         return whole
 
     def _with_verdict(self, whole: Page) -> Page:
@@ -148,7 +148,7 @@ class VerdictWithMassWrites:
         steps = step_cards(record.steps, axis) if record and not record.failure else {}
         cards = CardBuilder(axis, found, configs, excerpt.fork_times, self._paths)
         return replace(
-            page(traces, found, configs, browser, old, excerpt.forks, self._activity, record),
+            build_timeline_page(traces, found, configs, browser, old, excerpt.forks, self._activity, record),
             headline=_incident_headline(incidents),
             incidents=[cards.incident(one) for one in incidents],
             lists=steps | cards.other_card_sections(verdict.incidents),

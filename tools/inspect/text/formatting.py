@@ -22,11 +22,11 @@ CLIENT_ID_HEX_DIGITS = 16
 
 def format_time(time_ms: int | None) -> str:
     """Format a wall time in UTC, to the millisecond; "-" if it is not known."""
-    return f"{_format_second(time_ms // 1000)}.{time_ms % 1000:03}" if time_ms else "-"
+    return f"{_format_epoch_seconds(time_ms // 1000)}.{time_ms % 1000:03}" if time_ms else "-"
 
 
 @lru_cache(maxsize=1024)
-def _format_second(second: int) -> str:
+def _format_epoch_seconds(second: int) -> str:
     try:
         return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%d %H:%M:%S")
     except (ValueError, OverflowError, OSError):

@@ -11,21 +11,21 @@ from typing import NamedTuple
 
 from shardkv.raftlog.journal_lines import (
     COMPACTED_LINE_PREFIX,
-    NO_MAJORITY_HEARD,
+    NO_MAJORITY_HEARD_LINE,
     PAUSED_LINE_PREFIX,
     REPEATED_COMPACTION_PREFIX,
     REQUEST_LINE_PREFIX,
-    Cause,
+    ElectionCause,
 )
 from shardkv.tools.inspect.text.formatting import Row, format_duration
 
 _ELECTION_CAUSES = {
-    Cause.TIMEOUT.value: ("timeout", "a timeout, peer {peer} sent no heartbeat"),
-    Cause.DEAD_LEADER.value: ("dead-leader", "a dead leader, peer {peer} could no longer be reached"),
-    Cause.HAND_OVER.value: ("hand-over", "a hand-over by peer {peer}"),
-    Cause.START.value: ("start", "a start, it has known no leader since"),
+    ElectionCause.TIMEOUT.value: ("timeout", "a timeout, peer {peer} sent no heartbeat"),
+    ElectionCause.DEAD_LEADER.value: ("dead-leader", "a dead leader, peer {peer} could no longer be reached"),
+    ElectionCause.HAND_OVER.value: ("hand-over", "a hand-over by peer {peer}"),
+    ElectionCause.START.value: ("start", "a start, it has known no leader since"),
 }
-REASON_ONLY_JOURNAL_LINES = {*_ELECTION_CAUSES, NO_MAJORITY_HEARD}
+REASON_ONLY_JOURNAL_LINES = {*_ELECTION_CAUSES, NO_MAJORITY_HEARD_LINE}
 """The names of the journal lines that give the reason for another event, and so do not become events themselves."""
 NO_MAJORITY_CAUSE = "no-majority"
 """The `cause` of a leader's step-down when too few followers answered it."""
@@ -71,7 +71,7 @@ def step_down_reason(before: Row | None, *, was_paused: bool) -> Reason:
     """
     if was_paused:
         return Reason("paused", ", after its pause")
-    if before is not None and before["name"] == NO_MAJORITY_HEARD:
+    if before is not None and before["name"] == NO_MAJORITY_HEARD_LINE:
         return Reason(NO_MAJORITY_CAUSE, ": it has not heard a majority of its group for too long")
     return Reason()
 

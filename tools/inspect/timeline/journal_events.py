@@ -7,14 +7,14 @@ from dataclasses import replace
 from math import inf
 
 from shardkv.raftlog.journal_lines import (
-    CAUGHT_UP,
-    DROPPED_ENTRIES,
-    LAST_HEARTBEAT_ANSWER,
+    CAUGHT_UP_LINE,
+    DROPPED_ENTRIES_LINE,
+    LAST_HEARTBEAT_ANSWER_LINE,
     LAST_HEARTBEAT_SENT_LINE,
-    LEADERLESS,
-    PEER_UNREACHABLE,
-    SNAPSHOT_LAST_INDEX,
-    SNAPSHOT_REPLACED_ENTRIES,
+    LEADERLESS_LINE,
+    PEER_UNREACHABLE_LINE,
+    SNAPSHOT_LAST_INDEX_LINE,
+    SNAPSHOT_REPLACED_ENTRIES_LINE,
 )
 from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
@@ -51,9 +51,9 @@ _TEXT_BY_JOURNAL_LINE = {
 def journal_events(gid: int, runs: Iterable[PeerRun]) -> Iterator[Event]:
     """Yield the events of one disk's runs, in the order of its journal."""
     for run in runs:
-        yield from _run_events(gid, run.disk, [line._asdict() for line in run.lines])
+        yield from _events_of_run(gid, run.disk, [line._asdict() for line in run.lines])
         if run.ending not in ("running", "stop"):
-            yield _end_event(gid, run)
+            yield _run_end_event(gid, run)
 
 
 def stray_error_event(gid: int, stray: StrayError) -> Event:
@@ -65,7 +65,7 @@ def stray_error_event(gid: int, stray: StrayError) -> Event:
     return Event(stray.error.time_ms, stray.disk.name, gid, "error", 0, f"{words}: {stray.error.text}")
 
 
-def _end_event(gid: int, run: PeerRun) -> Event:
+def _run_end_event(gid: int, run: PeerRun) -> Event:
     """Return the crash or stop event for the end of a run whose journal has no "stop" line."""
     last, restart_ms = run.lines[-1], None if run.restart_ms == inf else int(run.restart_ms)
     kind = "crash" if run.has_crashed else "stop"
@@ -91,7 +91,7 @@ def _end_event(gid: int, run: PeerRun) -> Event:
     )
 
 
-def _run_events(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator[Event]:
+def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator[Event]:
     """Yield the events for the journal lines of one run of a peer. Details from neighbouring lines, such as reasons,
     are merged into each event."""
     elections = election_reasons(run, disk.peer)
@@ -99,7 +99,7 @@ def _run_events(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator
     resumed_ms = -IMMEDIATE_STEP_DOWN_MS  # no pause yet
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one
     # counts.
-    superseded = [line for line in run if parse_numbers_in_journal_line(line["name"], CAUGHT_UP)][:-1]
+    superseded = [line for line in run if parse_numbers_in_journal_line(line["name"], CAUGHT_UP_LINE)][:-1]
     for number, line in enumerate(run):
         name = line["name"]
         before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
@@ -131,18 +131,23 @@ def _run_events(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator
 
 
 def _belongs_to_another_event(name: str) -> bool:
-    # "alive", `PEER_UNREACHABLE` and the last heartbeat or answer date a crash. `REASON_ONLY_JOURNAL_LINES` lines give
-    # the cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an installed
-    # snapshot. `LEADERLESS` repeats what the requests for votes show.
+    # "alive", `PEER_UNREACHABLE_LINE` and the last heartbeat or answer date a crash. `REASON_ONLY_JOURNAL_LINES` lines
+    # give the cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an
+    # installed snapshot. `LEADERLESS_LINE` repeats what the requests for votes show.
     if (
-        name in ("alive", PEER_UNREACHABLE, LEADERLESS)
+        name in ("alive", PEER_UNREACHABLE_LINE, LEADERLESS_LINE)
         or name in REASON_ONLY_JOURNAL_LINES
         or name.startswith(START_FACTS_LINE_PREFIX)
     ):
         return True
     return any(
         parse_numbers_in_journal_line(name, form)
-        for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER, SNAPSHOT_LAST_INDEX, SNAPSHOT_REPLACED_ENTRIES)
+        for form in (
+            LAST_HEARTBEAT_SENT_LINE,
+            LAST_HEARTBEAT_ANSWER_LINE,
+            SNAPSHOT_LAST_INDEX_LINE,
+            SNAPSHOT_REPLACED_ENTRIES_LINE,
+        )
     )
 
 
@@ -153,11 +158,11 @@ def _line_event(gid: int, peer: str, line: Row) -> Event:
     kind = name if name in _TEXT_BY_JOURNAL_LINE else "journal"
     text = _TEXT_BY_JOURNAL_LINE.get(name, "{name} in term {term}").format_map(line)
     event = Event(time_ms, peer, gid, kind, line["term"], text, line["peer"], boot=line["boot"])
-    if numbers := parse_numbers_in_journal_line(name, DROPPED_ENTRIES):
+    if numbers := parse_numbers_in_journal_line(name, DROPPED_ENTRIES_LINE):
         # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
         text = f"drops {_format_entry_range(*numbers)} from its log: overruled by the leader of term {event.term}"
         return replace(event, kind="truncation", text=text, index=numbers[0], last_index=numbers[1])
-    if numbers := parse_numbers_in_journal_line(name, CAUGHT_UP):
+    if numbers := parse_numbers_in_journal_line(name, CAUGHT_UP_LINE):
         text = f"has caught up with peer {event.other}, at entry {numbers[0]}"
         return replace(event, kind="caught-up", text=text, index=numbers[0])
     if noted := describe_journal_note(name):
@@ -177,11 +182,12 @@ def _snapshot_event(event: Event, before: Sequence[Row]) -> Event:
     `before` it."""
     text, index = "has installed a snapshot of the state, which its leader sent", None
     for line in before:
-        if numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_LAST_INDEX):
+        if numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_LAST_INDEX_LINE):
             index = numbers[0]
             text += f", up to entry {index}"
-        # This line follows the `SNAPSHOT_LAST_INDEX` of its snapshot. Without that, it may be about an earlier one.
-        elif index and (numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_REPLACED_ENTRIES)):
+        # This line follows the `SNAPSHOT_LAST_INDEX_LINE` of its snapshot. Without that, it may be about an earlier
+        # one.
+        elif index and (numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_REPLACED_ENTRIES_LINE)):
             text += f"; that replaces its {_format_entry_range(*numbers)}, which it did not know to be committed"
     return replace(event, kind="snapshot", text=text, index=index)
 

@@ -332,7 +332,7 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
     leaders = followed | led | group.leaders
     promotions = dict(_learner_promotions(group, disks))
     shown: set[tuple[str, str]] = set()
-    for entry, committed, (kind, text) in _described_entries(group):
+    for entry, committed, (kind, text) in _entries_with_event_text(group):
         # `Elected` is a leader's first entry. It only stands in for a missing line "leader".
         is_in_a_journal = isinstance(entry, Elected) and entry.term in led
         if (kind, text) in shown or is_in_a_journal:
@@ -350,7 +350,7 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
         yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
 
 
-def _described_entries(group: GroupHistory) -> Iterator[tuple[EntryEvent, CommitStatus, tuple[str, str]]]:
+def _entries_with_event_text(group: GroupHistory) -> Iterator[tuple[EntryEvent, CommitStatus, tuple[str, str]]]:
     """Yield (entry, commit status, (kind, text)) for each entry of `group` that may become a timeline event.
 
     Committed entries come first, so that if a step was repeated, the repeat that took effect is the one shown.
@@ -549,7 +549,7 @@ def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
     configs = {config.num: config for config in _stored_configs(traces)}
     _add_logged_changes(configs, controllers)
     _add_stored_next_config(configs, traces)
-    _add_repairs(configs, controllers)
+    _mark_configs_made_by_repair(configs, controllers)
     _add_moves(configs, groups)
     return [configs[num] for num in sorted(configs)]
 
@@ -563,7 +563,7 @@ def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHis
         if record.record == "next":
             _apply_write_of_next_change(record, configs, committed == "yes")
         elif record.record == "current" and committed == "yes":
-            _add_current_config(
+            _mark_config_in_force(
                 record, configs.setdefault(record.num, replace(configuration_from_record(record), source="log"))
             )
 
@@ -580,7 +580,7 @@ def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[
                 config.cancelled = config.cancelled or CANCEL_REASON_TEXTS.get(change.cancelled, "")
 
 
-def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
+def _mark_configs_made_by_repair(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
     """Mark the configurations that a rebuild, a recovery or a restore has made."""
     records = [entry for entry, _ in controllers.entry_events if isinstance(entry, RepairsRecorded)]
     # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never
@@ -595,7 +595,7 @@ def _add_repairs(configs: Mapping[int, Configuration], controllers: GroupHistory
 def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupHistory]) -> None:
     """Fill in the `moves` of each configuration in `configs` whose predecessor is known, with the times of their
     steps."""
-    steps = _committed_steps(groups)
+    steps = _committed_move_steps(groups)
     for num, config in configs.items():
         # Configuration 1 is the first, and needs no predecessor.
         config.moves_known = num == 1 or num - 1 in configs
@@ -617,7 +617,7 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
             config.moves.append(move)
 
 
-def _committed_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, MoveStepEvent]]:
+def _committed_move_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, MoveStepEvent]]:
     """Return the committed steps of shard moves, keyed by (group, shard, configuration number) and then by step name.
     If a step was repeated, the first is kept."""
     steps: dict[tuple[int, int, int], dict[str, MoveStepEvent]] = {}
@@ -668,7 +668,7 @@ def _apply_write_of_next_change(record: ConfigRecord, configs: dict[int, Configu
     config.stayed = _unmoved_shards(record.shards, config.shards)
 
 
-def _add_current_config(record: ConfigRecord, known: Configuration) -> None:
+def _mark_config_in_force(record: ConfigRecord, known: Configuration) -> None:
     """Update the configuration `known` for a committed write of the record `current`, which puts it in force."""
     known.in_force_ms = record.time_ms or known.in_force_ms
     known.finished = True

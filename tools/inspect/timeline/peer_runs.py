@@ -19,7 +19,12 @@ from math import inf
 from typing import Literal, NamedTuple
 
 from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS, RaftConfig
-from shardkv.raftlog.journal_lines import LAST_HEARTBEAT_ANSWER, LAST_HEARTBEAT_SENT_LINE, PEER_UNREACHABLE, Cause
+from shardkv.raftlog.journal_lines import (
+    LAST_HEARTBEAT_ANSWER_LINE,
+    LAST_HEARTBEAT_SENT_LINE,
+    PEER_UNREACHABLE_LINE,
+    ElectionCause,
+)
 from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
@@ -27,7 +32,7 @@ from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journa
 
 MAX_LEADER_LOSS_DETECTION_MS = round(1000 * RaftConfig().idle_heartbeat_s) + 2 * MAX_ELECTION_TIMEOUT_MS
 """The longest time that a running follower takes to notice that its leader is gone, whatever its settings."""
-MAX_EXIT_DELAY_MS = 1000
+MAX_ERROR_TO_EXIT_MS = 1000
 """The longest time that a peer takes to exit after logging a fatal error. If its journal continues for longer, the peer
 has survived the error."""
 
@@ -201,7 +206,7 @@ def _find_run_ended_by_exit(end: KnownProcessExit, runs: Iterable[PeerRun]) -> P
 def _ran_on_after_error(run: PeerRun, end: KnownProcessExit) -> bool:
     if run.ending in ("running", "stop"):
         return True
-    return end.is_exact and run.lines[-1].time_ms > end.time_ms + MAX_EXIT_DELAY_MS
+    return end.is_exact and run.lines[-1].time_ms > end.time_ms + MAX_ERROR_TO_EXIT_MS
 
 
 def _run_with_known_exit(run: PeerRun, end: KnownProcessExit) -> PeerRun:
@@ -214,7 +219,7 @@ def _run_with_known_exit(run: PeerRun, end: KnownProcessExit) -> PeerRun:
 # --- what the other disks know ----------------------------------------------------------------------------------------
 
 _LAST_HEARTBEAT_PREFIX, _LAST_ANSWER_PREFIX = (
-    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER)
+    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER_LINE)
 )
 
 
@@ -256,11 +261,11 @@ class _LifeEvidence:
             # It has given up on a leader only if it followed one in this run: a restart says nothing of the leader.
             elif name == "pre-candidate" and followed == (boot, term):
                 self._given_up[term] = min(self._given_up.get(term, time_ms), time_ms)
-            elif name == PEER_UNREACHABLE:
+            elif name == PEER_UNREACHABLE_LINE:
                 self._failed_dials[peer].append(MissedContact(time_ms, f"{disk.name} could not reach it"))
             # `peer` led the term before, and may be the candidate itself. The other causes of an election, a hand-over
             # and a start, do not mean that a leader was missed.
-            elif name in (Cause.DEAD_LEADER, Cause.TIMEOUT) and peer != disk.peer:
+            elif name in (ElectionCause.DEAD_LEADER, ElectionCause.TIMEOUT) and peer != disk.peer:
                 self._successions[peer].append(MissedContact(time_ms, f"{disk.name} began an election to succeed it"))
             elif name.startswith(_LAST_HEARTBEAT_PREFIX) and (
                 numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_SENT_LINE)
@@ -269,7 +274,7 @@ class _LifeEvidence:
                 self._led_until[term] = max(self._led_until[term], min(numbers[0], time_ms))
                 self._heartbeats_from = min(self._heartbeats_from, term)
             elif name.startswith(_LAST_ANSWER_PREFIX) and (
-                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER)
+                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER_LINE)
             ):
                 # The numbers are the follower's incarnation, and when the heartbeat that it answered was sent.
                 self._answers[peer, numbers[0]].append((time_ms, numbers[1]))

@@ -9,7 +9,7 @@ from dataclasses import replace
 from shardkv.places import parse_peer_name
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, KnownExit, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
-from shardkv.tools.inspect.timeline.peer_runs import MAX_EXIT_DELAY_MS, PeerRun
+from shardkv.tools.inspect.timeline.peer_runs import MAX_ERROR_TO_EXIT_MS, PeerRun
 
 TEST_ACTOR_NAME = "the test"
 """The name that the timeline's peer column shows for the steps of a test."""
@@ -30,7 +30,7 @@ def merge_scenario(disk_events: Sequence[Event], record: ScenarioRecord) -> list
     if not was_any_peer_started_after_test(events, record):
         # The teardown kills one peer after the other, and the last ones may still react to that.
         events = [event for event in events if event.time_ms <= record.end_ms and not is_teardown(event)]
-    _explain_crashes(events, record.exits)
+    _merge_recorded_exits(events, record.exits)
     steps = [
         Event(round(step.time_ms), TEST_ACTOR_NAME, NO_GROUP, STEP_EVENT_KIND, 0, step.text) for step in record.steps
     ]
@@ -61,7 +61,7 @@ def _make_scenario_event(time_ms: int, who: str, kind: str, text: str) -> Event:
     return Event(time_ms, who, gid, kind, 0, text)
 
 
-def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
+def _merge_recorded_exits(events: list[Event], exits: Sequence[KnownExit]) -> None:
     """Update `events` in place from the `exits` that the test recorded: give each unplanned crash its time and reason,
     and add the exits that no disk shows."""
     unmatched: dict[str, list[tuple[int, PeerRun]]] = {}
@@ -71,7 +71,7 @@ def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
     for known in sorted(exits, key=lambda known: known.time_ms):
         text, cause = f"is down: {known.why}", None if known.how == EXIT_BY_TEST_STEP else UNPLANNED_CRASH_CAUSE
         crashes = unmatched.get(known.peer, [])
-        crash = next((crash for crash in crashes if _may_end_at(crash[1], known.time_ms)), None)
+        crash = next((crash for crash in crashes if _may_run_have_ended_at(crash[1], known.time_ms)), None)
         if crash is None:  # its journal is wiped, or it is a kvsrv, which keeps none
             events.append(replace(_make_scenario_event(known.time_ms, known.peer, "crash", text), cause=cause))
             continue
@@ -84,7 +84,7 @@ def _explain_crashes(events: list[Event], exits: Sequence[KnownExit]) -> None:
             events[crash[0]] = replace(exact, text=text, cause=cause)
 
 
-def _may_end_at(run: PeerRun, time_ms: int) -> bool:
+def _may_run_have_ended_at(run: PeerRun, time_ms: int) -> bool:
     # The last run on a replaced disk has no next start, but the record has dated it.
-    last_ms = run.alive_ms + MAX_EXIT_DELAY_MS if run.is_end_exact else run.restart_ms
+    last_ms = run.alive_ms + MAX_ERROR_TO_EXIT_MS if run.is_end_exact else run.restart_ms
     return run.started_ms <= time_ms <= min(last_ms, run.restart_ms)

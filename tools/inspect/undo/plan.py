@@ -25,7 +25,7 @@ from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
 from shardkv.tools.inspect.history.recent_writes import list_recent_writes
 from shardkv.tools.inspect.history.related_runs import other_runs_of_same_accident, run_names_for_undo_command
-from shardkv.tools.inspect.history.write_run_names import SHARED_RUN_WARNING, RunName
+from shardkv.tools.inspect.history.write_run_names import MULTI_CLIENT_RUN_WARNING, RunName
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, RunList, WriteRun
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.progress import ProgressCallback
@@ -209,7 +209,7 @@ class UndoPlan:
         for run in self.runs:
             # A single request has a single sender.
             if run.is_shared and self._writes.requests[run] > 1:
-                yield f"whether one program made all of {RunName.of(run)}: {SHARED_RUN_WARNING}"
+                yield f"whether one program made all of {RunName.of(run)}: {MULTI_CLIENT_RUN_WARNING}"
 
     def _decide_key(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
         """Decide whether the old value of `key` can be restored, given all its `writes`, oldest first."""

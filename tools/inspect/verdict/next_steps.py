@@ -1,6 +1,6 @@
 """The verdict's findings about shards that are not served, and about steps that the operator still has to take.
 
-The steps come from `shardkv.tools.cluster.remote.unfinished`, as they do for `status`. Here its `Situation`
+The steps come from `shardkv.tools.cluster.remote.unfinished`, as they do for `status`. Here its `ClusterSituation`
 is built from disks.
 """
 
@@ -13,7 +13,7 @@ from dataclasses import replace
 from shardkv.places import parse_peer_name
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.cluster.remote.unfinished import (
-    Situation,
+    ClusterSituation,
     gid_from_peer_name,
     lost_groups_for_rebuild,
     pending_operator_steps,
@@ -60,9 +60,9 @@ def _cluster_situation(
     members: ClassifiedDisks,
     known: CommittedConfig | None,
     earlier: Sequence[Finding],
-) -> Situation:
-    """Build the cluster's `Situation` from its disks, and from `cluster.toml` and the controllers' records if those are
-    available."""
+) -> ClusterSituation:
+    """Build the cluster's `ClusterSituation` from its disks, and from `cluster.toml` and the controllers' records if
+    those are available."""
     # An unreadable disk has no owner. No step can use it, nor a foreign, damaged or replaced one.
     ours = [(disk, disk.owner) for disk in disks if disk.owner and disk.owner.cluster == members.cluster]
     refused = {finding.place for finding in earlier if finding.kind == "replaced"}
@@ -86,12 +86,14 @@ def _cluster_situation(
     return replace(now, levels=_feature_levels(members, {0, *now.members}))
 
 
-def _situation_from_disks(usable: DisksWithOwners, members: ClassifiedDisks, earlier: Sequence[Finding]) -> Situation:
+def _situation_from_disks(
+    usable: DisksWithOwners, members: ClassifiedDisks, earlier: Sequence[Finding]
+) -> ClusterSituation:
     blocking = frozenset(_blocking_recovering_voters(members))
     # With "no-state", the logs are there, but each peer waits for a snapshot that none can send.
     without_state = {finding.place for finding in earlier if finding.kind == "no-state"}
     stateless = frozenset(gid for gid, group in members.groups.items() if group.place in without_state)
-    return Situation(
+    return ClusterSituation(
         # Groups that are ahead of the controllers show that there has been a configuration.
         has_a_past=any(finding.kind == "old-group" and finding.place == "group 0" for finding in earlier),
         members=frozenset(members.groups.keys() - {0}),
@@ -109,7 +111,9 @@ def _running_disks(owned: DisksWithOwners) -> DisksWithOwners:
     return [(disk, owner) for disk, owner in owned if disk.facts and disk.facts.running]
 
 
-def _with_controller_records(now: Situation, records: ControllerRecords, usable: DisksWithOwners) -> Situation:
+def _with_controller_records(
+    now: ClusterSituation, records: ControllerRecords, usable: DisksWithOwners
+) -> ClusterSituation:
     """Return `now`, updated from the records that the controllers have committed."""
     # Controllers with an outdated configuration count as lost. Those without any are new, and wait for a rebuild.
     are_outdated = now.has_a_past and records.current != 0
@@ -132,7 +136,7 @@ def _with_controller_records(now: Situation, records: ControllerRecords, usable:
 def _are_unstarted_controllers(incarnations: Sequence[int], ours: DisksWithOwners, *, are_down: bool) -> bool:
     """Return whether the controllers with these `incarnations` were created by `ctrl renew`, and no available disk
     suggests that they have run."""
-    from shardkv.ctrler.first_change import is_renewed  # which loads most of a peer
+    from shardkv.ctrler.first_change import is_renewed_incarnation  # which loads most of a peer
 
     shapes = [disk.facts.shape for disk, owner in ours if owner.gid == 0 and disk.facts]
     # A new peer makes entry 1 itself. Any further entry is from a leader.
@@ -143,10 +147,12 @@ def _are_unstarted_controllers(incarnations: Sequence[int], ours: DisksWithOwner
     # down.
     rebuilt = not are_down and any(disk.facts and disk.facts.epoch for disk, _ in ours)
     # The controllers of a new cluster are unstarted too. Only `ctrl renew` marks their incarnations.
-    return all(map(is_renewed, incarnations)) and not elected and not rebuilt
+    return all(map(is_renewed_incarnation, incarnations)) and not elected and not rebuilt
 
 
-def _with_unstarted_controllers(now: Situation, incarnations: Sequence[int], usable: DisksWithOwners) -> Situation:
+def _with_unstarted_controllers(
+    now: ClusterSituation, incarnations: Sequence[int], usable: DisksWithOwners
+) -> ClusterSituation:
     """Return `now` with the controllers marked as down, and without the disks of their predecessors, which have the
     same names."""
     new = {owner.name for _, owner in usable if owner.incarnation in incarnations}
@@ -220,7 +226,9 @@ def _is_membership_fully_known(group: ReplicaGroup) -> bool:
     return learners.union(*group.voter_sets) <= {log.shape.peer for log in group.logs}
 
 
-def _unserved_findings(now: Situation, members: ClassifiedDisks, known: CommittedConfig | None) -> Iterator[Finding]:
+def _unserved_findings(
+    now: ClusterSituation, members: ClassifiedDisks, known: CommittedConfig | None
+) -> Iterator[Finding]:
     """Yield findings for the shards, and for the controllers, that would be unavailable even if all peers were
     started."""
     if known is not None:  # only the controllers know which group has which shard
@@ -236,7 +244,7 @@ def _unserved_findings(now: Situation, members: ClassifiedDisks, known: Committe
 
 
 def _unserved_shards(
-    now: Situation, members: ClassifiedDisks, known: CommittedConfig
+    now: ClusterSituation, members: ClassifiedDisks, known: CommittedConfig
 ) -> dict[UnservedReason, list[int]]:
     """Return the shards without service, each under the first reason that applies."""
     moving = frozen_shards(members.groups, known)
@@ -255,7 +263,7 @@ def _unserved_shards(
     return shards
 
 
-def _old_feature_level_findings(now: Situation) -> Iterator[Finding]:
+def _old_feature_level_findings(now: ClusterSituation) -> Iterator[Finding]:
     """Yield a finding if all groups whose feature level is known are at the same level, and this release offers a
     higher one."""
     levels = set(now.levels.values())

@@ -38,14 +38,14 @@ def old_disk_notes(members: ClassifiedDisks, faults: Sequence[Finding]) -> Itera
     for old in members.old:
         behind = _rolled_back_group(old, members)
         if behind is None or _is_replaced_or_removed(old, behind) or behind.place in faulty:
-            yield old_disk_findings.disk_set_aside(
-                old, is_ahead=behind is not None, is_compared=_group_of(old, members) is not None
+            yield old_disk_findings.old_disk_note(
+                old, is_ahead=behind is not None, is_compared=_group_to_compare_with(old, members) is not None
             )
         else:
-            yield old_disk_findings.group_rolled_back(behind, old.disk)
+            yield old_disk_findings.group_rollback_fault(behind, old.disk)
 
 
-def _group_of(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
+def _group_to_compare_with(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
     """Return the group with which an old disk can be compared."""
     owner = old.disk.owner
     if owner is None or owner.cluster != members.cluster or old.why == "renewal":  # a renewal begins a new log
@@ -55,7 +55,7 @@ def _group_of(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
 
 def _rolled_back_group(old: OldDisk, members: ClassifiedDisks) -> ReplicaGroup | None:
     """Return the group of the old disk `old` if that group has lost entries that the disk has, and otherwise None."""
-    group = _group_of(old, members)
+    group = _group_to_compare_with(old, members)
     return group if group is not None and has_lost_entries_of_old_disk(group, old.disk) else None
 
 
@@ -80,10 +80,10 @@ def retired_group_notes(
     for gid in sorted(known.records.retired):
         own = [disk for disk in disks if gid_of(disk, cluster) == gid]
         # A retired group stays in the configuration until its recovery is finished.
-        yield old_disk_findings.retired_group(gid, own, awaits_recovery=gid in known.records.groups)
+        yield old_disk_findings.retired_group_note(gid, own, awaits_recovery=gid in known.records.groups)
 
 
-def accepted_loss(
+def accepted_loss_notes(
     scope: InspectScope,
     members: ClassifiedDisks,
     known: CommittedConfig | None,
@@ -113,7 +113,7 @@ def accepted_loss(
     # can be read (`limits`), the entry that has revoked the shard.
     if actions or keys.total or (revoked and keys.limits):
         # Running peers do not replay their logs for a caller, so over the network a count of 0 means nothing.
-        yield old_disk_findings.accepted_loss(actions, keys, over_network=any(map(is_address, scope.places)))
+        yield old_disk_findings.accepted_loss_note(actions, keys, over_network=any(map(is_address, scope.places)))
 
 
 def _former_shard_owners(

@@ -30,7 +30,7 @@ class LostKeyCount(NamedTuple):
     limits: tuple[str, ...]
 
 
-def disk_set_aside(old: OldDisk, *, is_ahead: bool, is_compared: bool) -> Finding:
+def old_disk_note(old: OldDisk, *, is_ahead: bool, is_compared: bool) -> Finding:
     """Return a note about the old disk `old`. `is_ahead` means that it has committed entries that its group lacks, and
     `is_compared` that it was compared with its group."""
     disk = old.disk
@@ -44,7 +44,7 @@ def disk_set_aside(old: OldDisk, *, is_ahead: bool, is_compared: bool) -> Findin
     return Finding("note", "set-aside", str(disk.place), f"{what}: {standing}")
 
 
-def group_rolled_back(group: ReplicaGroup, disk: InspectedDisk) -> Finding:
+def group_rollback_fault(group: ReplicaGroup, disk: InspectedDisk) -> Finding:
     """Return the fault that `group` has lost committed entries that the old `disk` still has."""
     text = f"{disk.label} has committed entries that the group has lost"
     evidence = (
@@ -55,7 +55,7 @@ def group_rolled_back(group: ReplicaGroup, disk: InspectedDisk) -> Finding:
     return Finding("fault", "rolled-back", group.place, text, group.labels, evidence, OLD_COPY_CAUSE, advice)
 
 
-def retired_group(gid: int, disks: Sequence[InspectedDisk], *, awaits_recovery: bool) -> Finding:
+def retired_group_note(gid: int, disks: Sequence[InspectedDisk], *, awaits_recovery: bool) -> Finding:
     """Return a note that group `gid` was given up, which says which of its `disks` are intact."""
     intact = [disk.label for disk in disks if not disk.damage]
     text = f"it was given up; intact: {join_words(intact) or 'no peer at hand'}"
@@ -75,7 +75,7 @@ def loss_accepting_actions(records: ControllerRecords | None, abandoned: Sequenc
     return changes + [f"giving up {disk.label}" for disk in abandoned]
 
 
-def accepted_loss(actions: Sequence[str], keys: LostKeyCount, *, over_network: bool) -> Finding:
+def accepted_loss_note(actions: Sequence[str], keys: LostKeyCount, *, over_network: bool) -> Finding:
     """Return the note that the operator accepted a loss by the actions `actions`, with the number of lost keys if that
     is known."""
     text = f"a loss was accepted by {join_words(actions) or 'giving up a copy of a shard'}: "

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import get_args
 
 from shardkv.places import InitialDataSource, parse_peer_name
-from shardkv.raftlog.types import RESTORED_GROUP_BASE
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, shard_check
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
-from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Result, Severity, Verdict
+from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Severity, Verdict, VerdictResult
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -83,20 +83,20 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
 
     # 1. Compare the disks. This comes first because it may renew `InspectedDisk.later`, which other checks use, and
     # because they leave out what a mismatch already explains.
-    mismatches = _confirmed_mismatches(inputs)
+    mismatches = _confirmed_disk_mismatches(inputs)
     about_old_disks = [
         *old_disk_check.old_disk_notes(members, mismatches),
         *old_disk_check.retired_group_notes(known, inputs.retired, members.cluster),
-        *old_disk_check.accepted_loss(scope, members, known, inputs.retired, mismatches),
+        *old_disk_check.accepted_loss_notes(scope, members, known, inputs.retired, mismatches),
     ]
 
     # 2. Collect what is lost or wrong.
     findings = list(_damage_findings(inputs))
     findings += members.findings
-    findings += member_check.absent_members(inputs.disks, scope, members.groups, known)
+    findings += member_check.absent_member_findings(inputs.disks, scope, members.groups, known)
     findings += mismatches
     findings += _event_log_findings(inputs.disks, inputs.groups, inputs.event_logs, mismatches)
-    findings += _stale_starts_of_duplicates(inputs)
+    findings += _duplicate_disk_rollback_faults(inputs)
 
     # 3. Correct the advice of step 2, which looks at one peer at a time. Whether a group can still replace a peer
     # depends on all its missing, damaged and rolled-back ones together.
@@ -114,9 +114,9 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
 
     # 5. Add the notes on which no check depends.
     findings += peer_check.crash_notes(inputs.groups, len(inputs.disks), inputs.runs)
-    findings += _peer_notes(inputs, mismatches)
+    findings += _benign_peer_notes(inputs, mismatches)
     findings += (finding for finding in about_old_disks if finding.kind == "set-aside")
-    findings += peer_check.missing_event_logs(inputs.disks, inputs.event_logs)
+    findings += peer_check.missing_event_log_findings(inputs.disks, inputs.event_logs)
     return findings
 
 
@@ -154,30 +154,30 @@ def _read_inputs(scope: InspectScope, progress: ProgressCallback) -> _CheckInput
 # --- the checks -------------------------------------------------------------------------------------------------------
 
 
-def _confirmed_mismatches(inputs: _CheckInputs) -> list[Finding]:
+def _confirmed_disk_mismatches(inputs: _CheckInputs) -> list[Finding]:
     """Return the faults that a comparison of the disks finds. If there are any while a peer is running, read the disks
     again and repeat the comparison."""
-    mismatches = list(_mismatches(inputs))
+    mismatches = list(_mismatches_between_disks(inputs))
     if mismatches and any(disk.facts and disk.facts.running for disk in inputs.disks):
         refresh_facts(inputs.disks)  # a running peer may lack something only because it was read early
-        mismatches = list(_mismatches(inputs))
+        mismatches = list(_mismatches_between_disks(inputs))
     return [peer_check.hint_if_maybe_live_copy(fault, inputs.groups) for fault in mismatches]
 
 
-def _mismatches(inputs: _CheckInputs) -> Iterator[Finding]:
+def _mismatches_between_disks(inputs: _CheckInputs) -> Iterator[Finding]:
     """Yield the faults that show only when disks are compared: first within each group, then between the groups."""
     members = inputs.members
     for group in members.groups.values():
-        yield from _with_fork_of_duplicate(list(compare_replicas(group)), members.forks.get(group.gid))
+        yield from _with_duplicate_disk_fork(list(compare_replicas(group)), members.forks.get(group.gid))
         yield from peer_check.no_usable_state_findings(group)
-        yield from member_check.recreated_disks(group)
+        yield from member_check.recreated_disk_findings(group)
     has_restore = any(
         one.local and InitialDataSource.parse(one.source).kind == "restore" for one in inputs.scope.folders
     )
     yield from shard_check.find_stale_groups(members.groups, inputs.known, has_restore=has_restore)
 
 
-def _with_fork_of_duplicate(faults: list[Finding], fork: Finding | None) -> list[Finding]:
+def _with_duplicate_disk_fork(faults: list[Finding], fork: Finding | None) -> list[Finding]:
     """Return a group's `faults` with `fork` added, unless they already report a fork. `fork` is a fork that only a
     duplicate disk of a peer shows, or None."""
     if fork is None or any(fault.kind == "forked" for fault in faults):  # one report of a fork is enough
@@ -208,14 +208,14 @@ def _event_log_findings(
             if finding.kind == "died" or finding.place not in reported:
                 yield finding
     for group in groups:
-        yield from peer_check.stale_disk_starts(group, event_logs)
+        yield from peer_check.stale_disk_start_findings(group, event_logs)
 
 
-def _stale_starts_of_duplicates(inputs: _CheckInputs) -> Iterator[Finding]:
+def _duplicate_disk_rollback_faults(inputs: _CheckInputs) -> Iterator[Finding]:
     """Yield a fault for each group whose duplicate disks (`twins`) show that their peers were all started on old
     copies."""
     for gid, twins in inputs.members.twins.items():
-        for finding in peer_check.stale_disk_starts(ReplicaGroup(gid, twins), inputs.event_logs):
+        for finding in peer_check.stale_disk_start_findings(ReplicaGroup(gid, twins), inputs.event_logs):
             # The lesser findings are about single peers or a majority, and duplicate disks are not members.
             if finding.severity == "fault":
                 yield finding
@@ -242,11 +242,13 @@ def _with_next_steps(inputs: _CheckInputs, earlier: Sequence[Finding]) -> list[F
     return add_next_steps([*inputs.disks, *retired], inputs.scope, inputs.members, inputs.known, earlier)
 
 
-def _peer_notes(inputs: _CheckInputs, mismatches: Sequence[Finding]) -> Iterator[Finding]:
+def _benign_peer_notes(inputs: _CheckInputs, mismatches: Sequence[Finding]) -> Iterator[Finding]:
     """Yield the notes about conditions that are normal after a crash, except for the groups that have one of
     `mismatches`, and the disks that have one of the kind "missing"."""
     faulty = {fault.place for fault in mismatches}
-    refused = {fault.place for fault in mismatches if fault.kind == "missing"}  # new disks: see `recreated_disks`
+    refused = {
+        fault.place for fault in mismatches if fault.kind == "missing"
+    }  # new disks: see `recreated_disk_findings`
     for group in inputs.groups:
         if group.place not in faulty:
             yield from (note for note in peer_check.replica_notes(group) if note.place not in refused)
@@ -259,7 +261,7 @@ def _make_verdict(inputs: _CheckInputs, findings: Sequence[Finding]) -> Verdict:
     findings = [replace(finding, advice=inputs.scope.fill_dir_in_advice(finding.advice)) for finding in findings]
     findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
     worst = findings[0].severity if findings else "note"
-    results: dict[Severity, Result] = {"fault": "faulty", "unchecked": "partial", "note": "fine"}
+    results: dict[Severity, VerdictResult] = {"fault": "faulty", "unchecked": "partial", "note": "fine"}
     return Verdict(
         result=results[worst],
         cluster=None if inputs.members.cluster == EMBEDDED_STORE_CLUSTER_ID else inputs.members.cluster,
@@ -283,7 +285,7 @@ def _uncompared_ranges(group: ReplicaGroup) -> Iterator[str]:
 def _last_unavailable_index(log: PeerLog) -> int:
     """Return the highest index that is compacted and cannot be read from this peer for a comparison, or 0 if there is
     none."""
-    if log.shape.first == RESTORED_GROUP_BASE:  # there never were entries before it
+    if log.shape.first == RESTORED_GROUP_BASE_LOG_ID:  # there never were entries before it
         return 0
     # The entries up to `base` are compacted. `kept` is the range of those that the peer still has in its recent past,
     # which is not compared over the network.
@@ -328,7 +330,7 @@ def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
     members = member_check.classify_disks(disks, InspectScope(tuple(places), (), (), ()))
     group = next(iter(members.groups.values()), ReplicaGroup(0, ()))
     if any(compare_replicas(group)) and any(log.facts.running for log in group.logs):
-        refresh_facts(disks)  # as in `_confirmed_mismatches`
+        refresh_facts(disks)  # as in `_confirmed_disk_mismatches`
     faults = [fault for fault in compare_replicas(group) if fault.kind != "diverged"]
     rollbacks = [
         fault for fault in _event_log_findings(disks, [group], event_logs, faults) if fault.kind == "rolled-back"
@@ -366,7 +368,7 @@ def _is_reported_by_verify(finding: Finding) -> bool:
     return finding.kind != "died"  # an exit with an error is neither damage nor a loss
 
 
-def findings(paths: Iterable[Path]) -> dict[str, list[str]]:
+def problem_texts_by_place(paths: Iterable[Path]) -> dict[str, list[str]]:
     """Verify `paths`, and return the texts of all damage and losses, keyed by place. Places without any are left
     out."""
     return {row["place"]: row["findings"] for row in verify_places(paths)[0] if row["findings"]}

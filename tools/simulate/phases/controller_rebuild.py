@@ -67,7 +67,7 @@ def has_rebuild(params: SimParameters) -> bool:
     return not params.ends_nearly_full and sub_rng(params.seed, "trait", "rebuild").random() < REBUILD_SEED_SHARE
 
 
-def with_new_controllers(
+def copy_with_new_controllers(
     cluster: SimCluster, name: str = "new", *, renewed: bool = False, level: int = HIGHEST_LEVEL
 ) -> SimCluster:
     """Return a copy of `cluster` with the same groups, and three empty controller peers that are started on new hosts.
@@ -112,7 +112,7 @@ class RebuildPhase:
                 nursery.start_soon(client.run)
             mid_move = await self._lose_controllers(controller, config)
             on_loss()
-            self._new = with_new_controllers(self._old)
+            self._new = copy_with_new_controllers(self._old)
             await self._check_join_refused(config)
             self._world.net.conditions = self._nemesis.params.net
             nursery.start_soon(self._crash_leaders)

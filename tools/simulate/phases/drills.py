@@ -20,7 +20,7 @@ from shardkv.ctrler.directory import server_names
 from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
-from shardkv.tools.simulate.ledger import CORRUPTIBLE_VALUE, Ledger
+from shardkv.tools.simulate.ledger import VALUE_CORRUPTED_IN_MOVES, Ledger
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 
@@ -32,18 +32,18 @@ four, and two controllers may be working."""
 
 
 async def create_key(cluster: SimCluster, key: str) -> None:
-    """Write `CORRUPTIBLE_VALUE` to the new `key`, and retry until it is there. Where shards keep few sessions, an
-    attempt may end with `Maybe`."""
+    """Write `VALUE_CORRUPTED_IN_MOVES` to the new `key`, and retry until it is there. Where shards keep few sessions,
+    an attempt may end with `Maybe`."""
     client = cluster.client()
     while not await has_key_with_expected_value(cluster, key):
         with suppress(Maybe, VersionMismatch):
-            await client.put(key, CORRUPTIBLE_VALUE, 0)
+            await client.put(key, VALUE_CORRUPTED_IN_MOVES, 0)
 
 
 async def has_key_with_expected_value(cluster: SimCluster, key: str) -> bool:
     """Return whether `key` exists and has the value that `create_key` writes."""
     try:
-        return (await cluster.client().get(key)).value == CORRUPTIBLE_VALUE
+        return (await cluster.client().get(key)).value == VALUE_CORRUPTED_IN_MOVES
     except NoKey:
         return False
 
@@ -138,7 +138,7 @@ async def start_cloned_cluster(context: DrillContext) -> bool:
     for group in new._raft_groups():
         await group.wait_leader(float("inf"))
     with suppress(KvError):  # its controllers still have the old cluster's addresses
-        await new.client(deadline_s=1.0).put("drill restored", CORRUPTIBLE_VALUE, 0)
+        await new.client(deadline_s=1.0).put("drill restored", VALUE_CORRUPTED_IN_MOVES, 0)
     controller = new._controller().controller
     for gid, group in new._groups.items():
         await controller.directory.report(

@@ -58,7 +58,7 @@ def expired_row_count(group: SimGroup, peer: int) -> int:
     return rows
 
 
-async def _mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
+async def _run_mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
     """Fill a cache with keys that expire at once, and check that expired rows do not pile up. The lock of a dead holder
     expires meanwhile, and its waiter must get it promptly."""
     cache, leader = cluster.client(), await group.wait_leader(inf)
@@ -88,7 +88,7 @@ async def _mass_expiry(cluster: SimCluster, group: SimGroup, rng: Random) -> Non
     _require(state.term == term, "mass expiry has caused an election")
 
 
-async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
+async def _run_contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> None:
     """Queue clients with different network delays for one lock, and check that they get it in order and without long
     gaps. Each queues again after its turn. Some are cut off or cancelled while they wait."""
     net = cluster._world.net
@@ -133,13 +133,13 @@ async def _contended_lock(cluster: SimCluster, group: SimGroup, rng: Random) -> 
 
 MASS_EXPIRY_SCENARIO, BUSY_LOCK_SCENARIO = "many keys expire", "many clients wait for a lock"
 LOAD_SCENARIOS: dict[str, tuple[Callable[[SimCluster, SimGroup, Random], Awaitable[None]], float]] = {
-    MASS_EXPIRY_SCENARIO: (_mass_expiry, 0.1),
-    BUSY_LOCK_SCENARIO: (_contended_lock, 0.4),
+    MASS_EXPIRY_SCENARIO: (_run_mass_expiry, 0.1),
+    BUSY_LOCK_SCENARIO: (_run_contended_lock, 0.4),
 }
 """Each load by name: its function, and the probability that a world has it."""
 
 
-def choose_loads(params: SimParameters) -> list[str]:
+def choose_load_scenarios(params: SimParameters) -> list[str]:
     """Return the names of the loads that the world `params` runs. Worlds over TCP get none, because they are expensive
     enough already."""
     drawn = [
@@ -148,7 +148,7 @@ def choose_loads(params: SimParameters) -> list[str]:
     return [] if params.tcp else drawn
 
 
-async def run_load(world: SimWorld, what: str, hosts: count[int]) -> None:
+async def run_load_scenario(world: SimWorld, what: str, hosts: count[int]) -> None:
     """Run the load named `what` on a new cluster. The network of `world` must be reliable. `hosts` is the counter that
     numbers client hosts. Raises `LoadBroken`."""
     rng, gid = world.rng(what), FIRST_SCENARIO_GID + list(LOAD_SCENARIOS).index(what)

@@ -97,7 +97,7 @@ class DrillGroup:
             raise ProgressBroken(f"{what} in {limit_s:.0f} s: {error!r}") from None
 
 
-async def _throttled_links(drill_group: DrillGroup) -> None:
+async def _throttled_links_drill(drill_group: DrillGroup) -> None:
     """Check that writes, a scan and filling a new peer finish over narrow links, without an election and without much
     data being resent.
 
@@ -145,7 +145,7 @@ async def _throttled_links(drill_group: DrillGroup) -> None:
             raise ProgressBroken(f"{carried[link]} bytes went from {link[0]} to {link[1]} for {what} of {size} bytes")
 
 
-async def _blackholed_connections(drill_group: DrillGroup) -> None:
+async def _blackholed_connections_drill(drill_group: DrillGroup) -> None:
     """Make connections silently drop all data, and check that a write still reaches all peers, exactly once. This hits
     all connections, or those to or from the leader, and no kernel notices."""
     leader, _ = await drill_group.leader_and_followers()
@@ -160,7 +160,7 @@ async def _blackholed_connections(drill_group: DrillGroup) -> None:
     assert written == version + 1, f"a write on a silent connection made version {written} of version {version}"
 
 
-async def _voter_and_learner_need_snapshots(drill_group: DrillGroup) -> None:
+async def _voter_and_learner_snapshot_drill(drill_group: DrillGroup) -> None:
     """Check that a voter gets a snapshot while a learner with a slow disk is still receiving one. Other peers crash, so
     that no write can commit without that voter."""
     group = drill_group.group
@@ -182,7 +182,7 @@ async def _voter_and_learner_need_snapshots(drill_group: DrillGroup) -> None:
         await drill_group.kv.put("small", b"after")
 
 
-async def _short_of_space(drill_group: DrillGroup) -> None:
+async def _short_of_space_drill(drill_group: DrillGroup) -> None:
     """Check a group in which one peer is short of disk space.
 
     It starts as the leader, and must hand over. Then others crash until every majority needs it, so that puts must be
@@ -208,7 +208,7 @@ async def _short_of_space(drill_group: DrillGroup) -> None:
         await kv.put("new", b"")
 
 
-async def _slow_state_commits(drill_group: DrillGroup) -> None:
+async def _slow_state_commits_drill(drill_group: DrillGroup) -> None:
     """Check that writes go on when the leader's `state/` is very slow while its log is not: it must hand over. In a
     group of five, one follower is just as slow, so not every successor will do."""
     leader, others = await drill_group.leader_and_followers()
@@ -222,13 +222,13 @@ async def _slow_state_commits(drill_group: DrillGroup) -> None:
 Drill = Callable[[DrillGroup], Awaitable[None]]
 
 DRILLS_FOR_ANY_NETWORK: dict[str, tuple[Drill, NodeLimits]] = {
-    "a voter and a learner need snapshots": (_voter_and_learner_need_snapshots, SHORT_LOG_LIMITS),
-    "a peer is short of space beside a dead one": (_short_of_space, NodeLimits()),
-    "only the state/ of a leader is slow": (_slow_state_commits, SMALL_FLUSH_BACKLOG_LIMITS),
+    "a voter and a learner need snapshots": (_voter_and_learner_snapshot_drill, SHORT_LOG_LIMITS),
+    "a peer is short of space beside a dead one": (_short_of_space_drill, NodeLimits()),
+    "only the state/ of a leader is slow": (_slow_state_commits_drill, SMALL_FLUSH_BACKLOG_LIMITS),
 }
 TCP_ONLY_DRILLS: dict[str, tuple[Drill, NodeLimits]] = {
-    "links have little bandwidth": (_throttled_links, SHORT_LOG_LIMITS),
-    "connections swallow their bytes": (_blackholed_connections, NodeLimits()),
+    "links have little bandwidth": (_throttled_links_drill, SHORT_LOG_LIMITS),
+    "connections swallow their bytes": (_blackholed_connections_drill, NodeLimits()),
 }
 DRILL_SEED_SHARE, TCP_DRILL_SEED_SHARE = 0.3, 0.5
 """The probability that a world has a given drill: for those that run anywhere, and for those that need TCP."""

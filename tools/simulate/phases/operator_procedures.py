@@ -242,7 +242,7 @@ class ProceduresPhase:
             await self._rebuild_controllers()
         await self._recover_lost_groups()
         self._world.net.conditions = RELIABLE
-        given_up = (await api.repairs(site.controller_client(), None))[1]
+        given_up = (await api.fetch_repairs(site.controller_client(), None))[1]
         site.old += [(group, sorted(group.names)) for group in map(site.cluster.group, lost) if group._gid in given_up]
         for program in self._programs:
             if not self._can_find_controllers(program):

@@ -40,7 +40,7 @@ SLOW_DISK_COMMIT_S, SLOW_DISK_MIN_PAGE_BYTES = 0.1, 300
 `SLOW_DISK_MIN_PAGE_BYTES`. A drill may copy a shard twice, and with one record in each page that takes more commits
 than a step has time for."""
 
-Steps = Iterator[tuple[str, Callable[[], Awaitable[None]]]]
+PhaseSteps = Iterator[tuple[str, Callable[[], Awaitable[None]]]]
 """The steps of a phase in order, each as (what is true when it ends, async function). Each step has its own time
 limit."""
 
@@ -59,10 +59,10 @@ class PhaseContext:
     time to recover counts from that fault."""
 
 
-Phase = Callable[[PhaseContext], Steps]
+Phase = Callable[[PhaseContext], PhaseSteps]
 
 
-def _drill(context: PhaseContext) -> Steps:
+def _drill(context: PhaseContext) -> PhaseSteps:
     nemesis, params, cluster = context.nemesis, context.nemesis.params, context.nemesis.cluster
     rng = nemesis.world.rng("drill")
     if rng.random() < DRILL_SEED_SHARE:
@@ -86,21 +86,21 @@ def _drill(context: PhaseContext) -> Steps:
     yield name, drill
 
 
-def _downtime(context: PhaseContext) -> Steps:
+def _downtime(context: PhaseContext) -> PhaseSteps:
     nemesis = context.nemesis
     if (what := downtime.choose_downtime(nemesis.params.seed)) and not nemesis.params.ends_nearly_full:
         phase = downtime.DowntimePhase(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng("downtime"))
         yield f"keys are read after {what}", partial(phase.run, what)
 
 
-def _outages(context: PhaseContext) -> Steps:
+def _outages(context: PhaseContext) -> PhaseSteps:
     nemesis = context.nemesis
     for what in outage.choose_outages(nemesis.params):
         phase = outage.OutagePhase(nemesis, nemesis.cluster._controller().controller, nemesis.world.rng(what))
         yield f"calls end when {what}", partial(phase.run, what)
 
 
-def _restores(context: PhaseContext) -> Steps:
+def _restores(context: PhaseContext) -> PhaseSteps:
     if (backups := context.backups) is not None:
         yield "there is a backup", backups.choose
         backups.check()
@@ -108,7 +108,7 @@ def _restores(context: PhaseContext) -> Steps:
             yield f"a backup is {name}", partial(backups.restore, name.replace(" ", "-"))
 
 
-def _rebuild(context: PhaseContext) -> Steps:
+def _rebuild(context: PhaseContext) -> PhaseSteps:
     """Yield the steps of the controller rebuild, if the world has one. Worlds with `_operator_procedures` skip it,
     because that phase rebuilds controllers itself."""
     if controller_rebuild.has_rebuild(context.nemesis.params) and not operator_procedures.has_procedures_phase(
@@ -121,7 +121,7 @@ def _rebuild(context: PhaseContext) -> Steps:
         yield "every key can be read and written after the rebuild", context.use_every_key
 
 
-def _members(context: PhaseContext) -> Steps:
+def _members(context: PhaseContext) -> PhaseSteps:
     nemesis = context.nemesis
     drawn = members.has_member_changes(nemesis.params) and not operator_procedures.has_procedures_phase(nemesis.params)
     if drawn and (groups := members.changeable_groups(nemesis)):
@@ -130,7 +130,7 @@ def _members(context: PhaseContext) -> Steps:
         yield "every key can be read and written at the new members", context.use_every_key
 
 
-def _lost_leader(context: PhaseContext) -> Steps:
+def _lost_leader(context: PhaseContext) -> PhaseSteps:
     world, params = context.nemesis.world, context.nemesis.params
     if lost_leader.has_lost_leader_phase(params.seed):
         yield from lost_leader.LostLeaderPhase(
@@ -149,7 +149,7 @@ async def _run_with_old_peers_paused(world: SimWorld, drill: Callable[[], Awaita
     await drill()
 
 
-def _gray_failures(context: PhaseContext) -> Steps:
+def _gray_failures(context: PhaseContext) -> PhaseSteps:
     """Yield a step for each of the world's drills from `gray_failures`."""
     world = context.nemesis.world
     for what in gray_failures.choose_gray_failures(context.nemesis.params):
@@ -160,7 +160,7 @@ def _gray_failures(context: PhaseContext) -> Steps:
         context.nemesis.record_event(what)
 
 
-def _scripted_race(context: PhaseContext) -> Steps:
+def _scripted_race(context: PhaseContext) -> PhaseSteps:
     """Yield the step for the world's race from `races`, if it has one."""
     world, hosts = context.nemesis.world, context.nemesis.cluster._hosts
     if what := races.choose_race(context.nemesis.params):
@@ -169,25 +169,27 @@ def _scripted_race(context: PhaseContext) -> Steps:
         context.nemesis.record_event(what)
 
 
-def _expiry_and_lock_load(context: PhaseContext) -> Steps:
+def _expiry_and_lock_load(context: PhaseContext) -> PhaseSteps:
     """Yield a step for each of the world's loads from `expiry_and_lock_load`."""
     world, hosts = context.nemesis.world, context.nemesis.cluster._hosts
-    for what in expiry_and_lock_load.choose_loads(context.nemesis.params):
+    for what in expiry_and_lock_load.choose_load_scenarios(context.nemesis.params):
         yield (
             f"a group keeps up when {what}",
-            partial(_run_with_old_peers_paused, world, partial(expiry_and_lock_load.run_load, world, what, hosts)),
+            partial(
+                _run_with_old_peers_paused, world, partial(expiry_and_lock_load.run_load_scenario, world, what, hosts)
+            ),
         )
         context.nemesis.record_event(what)
 
 
-def _live_move(context: PhaseContext) -> Steps:
+def _live_move(context: PhaseContext) -> PhaseSteps:
     world, rng = context.nemesis.world, context.nemesis.world.rng("live move")
     if rng.random() < live_move.LIVE_MOVE_SEED_SHARE:
         phase = live_move.LiveMovePhase(world, rng, context.ledger.other_moves.append, strict=context.ledger.strict)
         yield "a shard has moved while it was written", partial(_run_with_old_peers_paused, world, phase.run)
 
 
-def _two_operators(context: PhaseContext) -> Steps:
+def _two_operators(context: PhaseContext) -> PhaseSteps:
     nemesis = context.nemesis
     if what := two_operators.choose_operator_drill(nemesis.params.seed):
         drill = partial(two_operators.run_operator_drill, nemesis.cluster, what)
@@ -195,7 +197,7 @@ def _two_operators(context: PhaseContext) -> Steps:
         nemesis.record_event(what)
 
 
-def _member_race(context: PhaseContext) -> Steps:
+def _member_race(context: PhaseContext) -> PhaseSteps:
     world = context.nemesis.world
     if context.nemesis.params.tcp:
         for number, (what, step) in enumerate(member_race.MemberRace(world, world.rng("member race")).steps()):
@@ -204,7 +206,7 @@ def _member_race(context: PhaseContext) -> Steps:
         context.nemesis.record_event(member_race.PHASE_EVENT_NAME)
 
 
-def _peer_recovery(context: PhaseContext) -> Steps:
+def _peer_recovery(context: PhaseContext) -> PhaseSteps:
     """Yield a step for each of the world's drills from `peer_recovery`."""
     world = context.nemesis.world
     for what in peer_recovery.choose_recovery_drills(context.nemesis.params):
@@ -247,7 +249,7 @@ def phases_until(last: str) -> tuple[Phase, ...]:
     return PHASES[: names.index(last)]
 
 
-def _operator_procedures(context: PhaseContext) -> Steps:
+def _operator_procedures(context: PhaseContext) -> PhaseSteps:
     if operator_procedures.has_procedures_phase(context.nemesis.params):
         yield from operator_procedures.ProceduresPhase(context.nemesis, context.nemesis.world.rng("operations")).steps()
 

@@ -15,7 +15,7 @@ import trio
 
 from shardkv.client.api import Client, make_client
 from shardkv.client.group_caller import INITIAL_RESEND_DELAY_S
-from shardkv.client.in_flight import call_each
+from shardkv.client.in_flight import call_each_concurrently
 from shardkv.client.watch import LEADER_PROBE_TIMEOUT_S, NON_POLL_REQUEST_DEADLINE_S
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
@@ -161,7 +161,7 @@ class OutagePhase:
         router, net = self._cluster.client()._router, self._world.net
         visitors = [Client(router, deadline_s=None) for _ in range(self._nemesis.params.sessions_max + 1)]
         while visitors:  # they may evict each other's sessions; each retry writes a new value
-            ended = await call_each(visitors, lambda kv: kv.put(TEST_KEY, self._rng.randbytes(8)))
+            ended = await call_each_concurrently(visitors, lambda kv: kv.put(TEST_KEY, self._rng.randbytes(8)))
             visitors = [kv for kv, outcome in ended.items() if isinstance(outcome, Maybe)]
         host = self._cluster._client_host()
         # Delay the replies for so long that the client sends its first write twice.

@@ -22,7 +22,7 @@ FIRST_DRILL_GID = 197
 LATE_FLUSH_LIMITS = NodeLimits(flush_idle_s=60.0)
 """Limits that delay the writing of state/. The last entries are then only in the log, so damage to them is a real
 loss."""
-STEP_DOWN_S = 2.0
+LEADER_STEP_DOWN_AFTER_S = 2.0
 """After this many seconds of silence, a leader considers a peer gone, and steps down if it has no majority left."""
 
 
@@ -37,7 +37,7 @@ async def _failed_disk_replacement_drill(drill_group: DrillGroup) -> None:
     group = drill_group.group
     old_leader, (returning, *others) = await drill_group.leader_and_followers()
     group.crash(returning)
-    await trio.sleep(STEP_DOWN_S)
+    await trio.sleep(LEADER_STEP_DOWN_AFTER_S)
     await drill_group.kv.put("small", b"before")
     async with drill_group.time_limit(30, "the peers without the replacement have not elected the old disk"):
         with drill_group.world.cut(
@@ -51,12 +51,12 @@ async def _failed_disk_replacement_drill(drill_group: DrillGroup) -> None:
                 node.core.transfer(returning, node.clock())
                 await trio.sleep(0.5)
             group.crash(*others[: len(group.names) // 2])
-            await trio.sleep(drill_group.rng.choice((0.0, STEP_DOWN_S)))
+            await trio.sleep(drill_group.rng.choice((0.0, LEADER_STEP_DOWN_AFTER_S)))
     async with drill_group.time_limit(20, "a majority has not served after a failed replacement"):
         await drill_group.kv.put("small", b"after")
 
 
-async def _crash_while_healing(drill_group: DrillGroup) -> None:
+async def _crash_while_healing_drill(drill_group: DrillGroup) -> None:
     """Check that a peer that has just recovered from a damaged log counts for a majority, without the help of a further
     write.
 
@@ -73,7 +73,7 @@ async def _crash_while_healing(drill_group: DrillGroup) -> None:
         await drill_group.kv.put("unanswered", b"")  # the longest log decides who is elected
     log = drill_group.world._disks[group.names[damaged], "log"]
     log.corrupt("entries", log.tables["entries"].keys[-1])
-    await trio.sleep(STEP_DOWN_S)
+    await trio.sleep(LEADER_STEP_DOWN_AFTER_S)
     group.start()
     doomed = others[: len(group.names) // 2]
     async with drill_group.time_limit(30, "the intact peers have not elected a leader"):
@@ -82,14 +82,14 @@ async def _crash_while_healing(drill_group: DrillGroup) -> None:
             group.peers[peer].log.conditions = DiskConditions(commit_s=(0.05, 0.08))
         await drill_group.world._until(lambda: bool(group.leaders()), 0.01)
     group.crash(*doomed)
-    await trio.sleep(STEP_DOWN_S)
+    await trio.sleep(LEADER_STEP_DOWN_AFTER_S)
     if group.peers[damaged].node.core.state.mode is VotingMode.RECOVERING:  # not yet healed, so there is no majority
         group.start()
     async with drill_group.time_limit(20, "a majority with a healed peer has not answered a get"):
         await drill_group.kv.get("small")
 
 
-async def _deleted_files(drill_group: DrillGroup) -> None:
+async def _deleted_files_drill(drill_group: DrillGroup) -> None:
     """Check that no write is lost if files of running peers are deleted, or replaced by old ones, while a client
     writes.
 
@@ -133,13 +133,13 @@ async def _deleted_files(drill_group: DrillGroup) -> None:
 
 
 DRILLS: dict[str, Drill] = {
-    "voters crash while a peer heals": _crash_while_healing,
+    "voters crash while a peer heals": _crash_while_healing_drill,
     "the old disk returns after a failed replacement": _failed_disk_replacement_drill,
-    "files of running peers are deleted": _deleted_files,
+    "files of running peers are deleted": _deleted_files_drill,
 }
 DRILL_SEED_SHARE = 0.5
-"""The probability that a simulation includes a given drill, if that drill is possible in it. `_deleted_files` is not
-drawn: it runs in each world over TCP that has no `ProceduresPhase`."""
+"""The probability that a simulation includes a given drill, if that drill is possible in it. `_deleted_files_drill` is
+not drawn: it runs in each world over TCP that has no `ProceduresPhase`."""
 
 
 def choose_recovery_drills(params: SimParameters) -> list[str]:
@@ -150,9 +150,9 @@ def choose_recovery_drills(params: SimParameters) -> list[str]:
     """
 
     def is_chosen(what: str) -> bool:
-        if DRILLS[what] is not _crash_while_healing and not params.tcp:
+        if DRILLS[what] is not _crash_while_healing_drill and not params.tcp:
             return False  # only real peers check which disk a message comes from, and watch their files
-        if DRILLS[what] is _deleted_files:
+        if DRILLS[what] is _deleted_files_drill:
             return not has_procedures_phase(
                 params
             )  # that phase comes later, and its regression seeds would take another course

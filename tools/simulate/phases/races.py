@@ -26,7 +26,7 @@ from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.tools.common.cuts import links_between
 from shardkv.tools.simulate.disk_rollback import DiskRollback
 from shardkv.tools.simulate.faults import corrupt_entry_of_bare_majority
-from shardkv.tools.simulate.ledger import CORRUPTIBLE_VALUE, Ledger, RecordingMachine
+from shardkv.tools.simulate.ledger import VALUE_CORRUPTED_IN_MOVES, Ledger, RecordingMachine
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import SimParameters, draw_parameters
 from shardkv.tools.simulate.phases.drills import (
@@ -87,7 +87,7 @@ async def cancel_after_the_install(context: DrillContext) -> None:
         await target._world._until(partial(has_shard_in_state, target, move[0], State.SERVING), 0.001)
         first.host.alive = False
         nursery.cancel_scope.cancel()
-    await context.cluster.client().put("{drill}moved", CORRUPTIBLE_VALUE)
+    await context.cluster.client().put("{drill}moved", VALUE_CORRUPTED_IN_MOVES)
     assert await has_key_with_expected_value(context.cluster, "{drill}moved"), (
         "the source answers a get, while the target takes puts"
     )
@@ -310,7 +310,7 @@ async def read_at_a_new_leader(context: DrillContext) -> None:
             stack.enter_context(world.cut(links_between([group.names[old]], group.names.values())))
             written.set()
 
-        group.peers[old].node.submit(plain(encode_command(Put(b"drill", CORRUPTIBLE_VALUE, 0))), cut)
+        group.peers[old].node.submit(plain(encode_command(Put(b"drill", VALUE_CORRUPTED_IN_MOVES, 0))), cut)
         await written.wait()
         await world._until(lambda: bool({*group.leaders()} - {old}), 0.001)
         new = max({*group.leaders()} - {old})

@@ -27,12 +27,12 @@ from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.world import sub_rng
 
 RECOVERY_RACE_DRILL, GROUP_CHANGE_RACE_DRILL = "two operators recover a group", "two operators add and remove a group"
-SHARDS = 6
+SHARD_COUNT = 6
 ONE_KEY_PER_SHARD = [
-    next(key for n in count() if shard_of(key := b"k%d" % n, SHARDS) == shard) for shard in range(SHARDS)
+    next(key for n in count() if shard_of(key := b"k%d" % n, SHARD_COUNT) == shard) for shard in range(SHARD_COUNT)
 ]
 
-SourceAndValue = tuple[RecoverySource | None, bytes | None]
+RecoverySourceAndItsValue = tuple[RecoverySource | None, bytes | None]
 """A disk copy to recover from, and the value that its keys have. (None, None) stands for `recover --empty`."""
 
 
@@ -55,7 +55,7 @@ class TwoOperators:
         # Sometimes use the last feature level at which the cluster does not store the arguments of a recovery.
         level = self._rng.choice((features.STORED_ADMIN_REQUESTS - 1, HIGHEST_LEVEL, HIGHEST_LEVEL, HIGHEST_LEVEL))
         self._stores_requests = level >= features.STORED_ADMIN_REQUESTS
-        cluster = SimCluster(world, replicas=1, shards=SHARDS, service=True, level=level)
+        cluster = SimCluster(world, replicas=1, shards=SHARD_COUNT, service=True, level=level)
         self._deployment = Deployment(beside, self._rng, cluster, first_machine=1000)
         self._kv = cluster.client()
         self._written = b""
@@ -92,13 +92,13 @@ class TwoOperators:
 
     async def _race_recoveries(self, stack: ExitStack) -> None:
         rng, group = self._rng, self._deployment.cluster.group(2)
-        copies: list[SourceAndValue] = [(None, None)]
+        copies: list[RecoverySourceAndItsValue] = [(None, None)]
 
         async def write_and_copy() -> None:
             group.start()
             self._written += b"+"
             await self._kv.put_many(dict.fromkeys(ONE_KEY_PER_SHARD, self._written), check=True)
-            copies.append((recovery_source_from_peer_disk(group, 0, SHARDS, stack), self._written))
+            copies.append((recovery_source_from_peer_disk(group, 0, SHARD_COUNT, stack), self._written))
 
         await write_and_copy()
         group.crash()
@@ -115,7 +115,7 @@ class TwoOperators:
         if 2 in (await self._deployment.controller_client().query(deadline_s=None)).groups:
             raise FalseReport("no recovery is accepted after the cancel")
 
-    async def _try_to_recover(self, copy: SourceAndValue) -> None:
+    async def _try_to_recover(self, copy: RecoverySourceAndItsValue) -> None:
         rng = self._rng
         for _ in range(rng.randint(1, 4)):
             with trio.move_on_after(rng.uniform(0.3, 1.2)), suppress(KvError):
@@ -140,7 +140,7 @@ class TwoOperators:
                 cancelled = await self._cancel()
             await trio.sleep(POLL_S)
 
-    async def _recover(self, copy: SourceAndValue, question: Callable[[], Awaitable[None]]) -> None:
+    async def _recover(self, copy: RecoverySourceAndItsValue, question: Callable[[], Awaitable[None]]) -> None:
         (source, value), control, announced = copy, self._deployment.controller_client(), self._written
         wall_ms = partial(self._world._wall_ms, "operator")
         recovery = Recovery(control, [2], [source] if source else [], empty=not source, silence_s=0.5, wall_ms=wall_ms)

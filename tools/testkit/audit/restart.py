@@ -36,9 +36,9 @@ from shardkv.tools.testkit.audit.running import RunningPeerAuditor, StartOnDiskC
 from shardkv.tools.testkit.audit.stored import (
     DISK_READ_ERRORS,
     DiskContents,
+    facts_after_replay,
     hard_state_for_log_end,
-    read_stored,
-    replay,
+    read_disk_contents,
 )
 
 GAP_LOG_UNREADABLE, GAP_PEER_EXITED = "log/ was unreadable", "the peer ended in its start"
@@ -59,7 +59,7 @@ def begin_audit(
 
     Pass None as `log` or `state` for a database that cannot be opened. The caller may close both afterwards.
     """
-    compare = _read_before_start(peer, log, state, machine, report)
+    compare = _read_disk_and_begin_audit(peer, log, state, machine, report)
 
     def started(node: Node) -> None:
         compare(node)
@@ -68,12 +68,12 @@ def begin_audit(
     return started
 
 
-def _read_before_start(
+def _read_disk_and_begin_audit(
     peer: str, log: Engine | None, state: Engine | None, machine: StateMachine, report: ReportResultCallback
 ) -> NodeStartedCallback:
     stored = None
     with suppress(*DISK_READ_ERRORS):
-        stored = None if log is None else read_stored(log, state)
+        stored = None if log is None else read_disk_contents(log, state)
     if stored is None:
         report(RestartResult(peer, "not", GAP_LOG_UNREADABLE, is_update=False))
         return no_audit
@@ -110,9 +110,9 @@ class _RestartAudit:
     def compare(self, node: Node) -> None:
         """Compare the started `node` with its disk before and after the start, and arrange for its state to be compared
         when its replay ends."""
-        rsm, running = node.rsm, _live_raft_fields(node)
+        rsm, running = node.rsm, _core_state_of_node(node)
         self._start = node.core.state.boot
-        after = read_stored(node.log.engine, rsm.writer.engine)
+        after = read_disk_contents(node.log.engine, rsm.writer.engine)
         # The peer may have found damage in a record that the audit does not read.
         was_emptied = self._before.applied is None or after.applied == ZERO_LOG_ID != self._before.applied
         self._compare_with_old_disk(running, was_emptied)
@@ -191,7 +191,7 @@ class _RestartAudit:
         self._report(RestartResult(self._peer, "partly" if gap else "fully", gap, differences, self._start))
 
 
-def _live_raft_fields(node: Node) -> InitialRaftCoreState:
+def _core_state_of_node(node: Node) -> InitialRaftCoreState:
     core, log = node.core.state, node.core.state.log
     return InitialRaftCoreState(
         HardState(core.term, core.vote, core.commit, core.mode, core.recover_to, core.highest),
@@ -206,11 +206,11 @@ def _live_raft_fields(node: Node) -> InitialRaftCoreState:
 def _expected_facts_after_replay(
     stored: DiskContents, state: Engine | None, machine: StateMachine
 ) -> dict[LogId, Facts]:
-    """Return the result of `replay`, or nothing if the disk does not determine the state."""
+    """Return the result of `facts_after_replay`, or nothing if the disk does not determine the state."""
     own_copy = new_machine_like(machine)
     if own_copy is None or state is None or stored.raft is None or stored.raft.snapshot is None:
         return {}
     try:
-        return replay(stored.raft, state, own_copy)
+        return facts_after_replay(stored.raft, state, own_copy)
     except Exception:  # noqa: BLE001  # tidy: the peer meets the same damage or bug, and must be the one to handle it
         return {}

@@ -22,7 +22,7 @@ from shardkv.raftlog.recovery import read_initial_state
 from shardkv.raftlog.rsm import FLUSH_STATE_STEP, Rsm
 from shardkv.raftlog.snapshot import SWITCH_SLOT_STEP
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
+from shardkv.raftlog.storage import read_applied, read_entries, read_hard_state, read_log_base
 from shardkv.raftlog.types import ZERO_LOG_ID, HardState, InitialState, LogId, Membership
 from shardkv.store.engine import Engine, EngineFenced, StoreError
 from shardkv.store.failpoints import DurableStepFailpoints
@@ -205,11 +205,11 @@ class RunningPeerAuditor:
 
     def _broken_promises(self, term: int, index: int) -> Iterator[str]:
         with self._node.log.engine.read() as txn:
-            yield from self._lost_vote(hard := read_hard(txn))
+            yield from self._lost_vote(hard := read_hard_state(txn))
             if hard.term < term:
                 yield f"it would be in term {hard.term}, but has answered in term {term}"
             # The leader of a later term may have replaced the entry.
-            if term == self._live.term and index > read_base(txn)[0].index:
+            if term == self._live.term and index > read_log_base(txn)[0].index:
                 stored = [entry.term for entry in read_entries(txn, index, index)]
                 if stored != [self._live.log.term_at(index)]:
                     yield "it would lack that entry"

@@ -13,11 +13,11 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
     read_applied,
-    read_base,
     read_entries,
-    read_hard,
+    read_hard_state,
     read_last_applied_time,
     read_live_slot,
+    read_log_base,
     read_snapshot_install_intent,
     read_start_count,
 )
@@ -42,11 +42,11 @@ class DiskContents:
     raft: InitialRaftCoreState | None = None
 
 
-def read_stored(log: Engine, state: Engine | None) -> DiskContents:
+def read_disk_contents(log: Engine, state: Engine | None) -> DiskContents:
     """Read a peer's disk. `state` is None if it cannot be opened. Raise `StoreError` if not even the vote is
     readable."""
     with log.read() as txn:
-        stored = DiskContents(read_hard(txn))
+        stored = DiskContents(read_hard_state(txn))
         if state is not None:
             with suppress(*DISK_READ_ERRORS), state.read() as meta:
                 stored.applied = read_applied(meta)[0]
@@ -54,13 +54,13 @@ def read_stored(log: Engine, state: Engine | None) -> DiskContents:
             stored.starts = read_start_count(txn)
         with suppress(*DISK_READ_ERRORS):
             stored.is_installing = read_snapshot_install_intent(txn) is not None
-            stored.raft = _raft_fields(txn, stored.hard, stored.applied or ZERO_LOG_ID)
+            stored.raft = _core_state_from_disk(txn, stored.hard, stored.applied or ZERO_LOG_ID)
     return stored
 
 
-def _raft_fields(log: ReadTxn, hard: HardState, applied: LogId) -> InitialRaftCoreState:
+def _core_state_from_disk(log: ReadTxn, hard: HardState, applied: LogId) -> InitialRaftCoreState:
     """Return what the Raft core must begin with. Raise `StoreError` if the log needs a repair first."""
-    (base, members), entries = read_base(log), list(read_entries(log))
+    (base, members), entries = read_log_base(log), list(read_entries(log))
     positions = [base, *(entry.id for entry in entries)]
     has_gap = any(after.index != before.index + 1 or after.term < before.term for before, after in pairwise(positions))
     has_lost_its_end = hard.log_end.index > base.index and hard.log_end not in positions
@@ -94,7 +94,7 @@ def _members_after(members: Membership, entries: Sequence[Entry]) -> Membership:
     return unpack_membership(loads(changes[-1].data)) if changes else members
 
 
-def replay(raft: InitialRaftCoreState, state: Engine, machine: VersionedMachine) -> dict[LogId, Facts]:
+def facts_after_replay(raft: InitialRaftCoreState, state: Engine, machine: VersionedMachine) -> dict[LogId, Facts]:
     """Apply the log in memory, as `shardkv inspect` does. Describe the state at the commit index and at the last
     entry."""
     with state.read() as meta:

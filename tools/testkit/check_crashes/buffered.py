@@ -25,7 +25,7 @@ from types import MethodType
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.folder import is_in_folder
-from shardkv.tools.testkit.check_crashes.source_lines import source_line
+from shardkv.tools.testkit.check_crashes.source_lines import source_line_to_show
 from shardkv.tools.testkit.check_crashes.strace_parser import BUFFERED_WRITE_MARK
 
 BEFORE_WRITE, AFTER_WRITE = "before", "after"
@@ -116,7 +116,7 @@ class BufferedWriteHooks:
         if self._writes > MAX_HOOKED_WRITES:
             self.remove()
             return None
-        line = source_line(sys._getframe(1), 0)
+        line = source_line_to_show(sys._getframe(1), 0)
         turn = self._turns[moment, line] = self._turns[moment, line] + 1
         return WritePoint(turn, moment, line) if turn in INTERRUPTED_WRITE_NUMBERS[moment] else None
 

@@ -17,13 +17,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
-from shardkv.tools.testkit.check_crashes.folder import Tree, read_access_and_change_times, read_tree, write_tree
+from shardkv.tools.testkit.check_crashes.folder import Tree, read_atimes_and_mtimes, read_tree, write_tree
 from shardkv.tools.testkit.check_crashes.forks import CAUSE_PROCESS_DIED, CAUSE_TIMEOUT, ForkRunner
 from shardkv.tools.testkit.check_crashes.functions import (
     ForkFailure,
     Misuse,
     UserFunction,
-    call,
+    call_user_function,
     has_busy_threads,
     has_required_positional_at,
     refusal_error,
@@ -35,16 +35,16 @@ from shardkv.tools.testkit.check_crashes.side_effects import CROSS_FOLDER_RENAME
 from shardkv.tools.testkit.check_crashes.source_lines import start_marking_source_lines
 from shardkv.tools.testkit.check_crashes.strace_parser import (
     ACKNOWLEDGED_MARK,
-    READY_MARK,
+    FAULTS_BEGIN_MARK,
     RETURNED_MARK,
     SOURCE_LINE_MARK,
     FilesReadByCheckParser,
     TraceParser,
-    open_files_mark,
+    format_inherited_fds_mark,
 )
 from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark
 from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, BadTrace
-from shardkv.tools.testkit.world.in_process_check import NOT_STRICT_HINT, CleanExit, takes_returned_flag
+from shardkv.tools.testkit.world.in_process_check import USE_STRICT_FALSE_HINT, CleanExit, takes_returned_flag
 
 MAX_TRACED_CHECKS = 10
 """The maximum number of checks that run under strace. Tracing stops as soon as a check has looked at the folder."""
@@ -149,20 +149,20 @@ class CrashTest:
         not be tested, the times of the files after `setup`, and remarks on the buffered writes that were not tried.
         """
         self._inherited.clear_caches()
-        function, changed, times = partial(call, self.runner, self.recover or self.action), [], {}
+        function, changed, times = partial(call_user_function, self.runner, self.recover or self.action), [], {}
         if who == ACTION_LABEL:
             random.setstate(self._random)  # a fork reseeds `random`
             if self.setup:
-                call(self.runner, self.setup)
-                times = {} if injector and injector.fault else read_access_and_change_times(self.forks.folder)
+                call_user_function(self.runner, self.setup)
+                times = {} if injector and injector.fault else read_atimes_and_mtimes(self.forks.folder)
             changed = self._inherited.changed(self._inherited.initial_fingerprints)
             arguments = (
                 [partial(_acknowledge, handle.mark)]
                 if has_required_positional_at(self.action, 0, "acknowledge")
                 else []
             )
-            function = partial(call, self.runner, self.action, *arguments)
-        handle.mark(READY_MARK)
+            function = partial(call_user_function, self.runner, self.action, *arguments)
+        handle.mark(FAULTS_BEGIN_MARK)
         if names_lines:
             start_marking_source_lines(
                 handle.trace, handle.marks.fileno(), lambda text: handle.mark(SOURCE_LINE_MARK + text)
@@ -187,10 +187,10 @@ class CrashTest:
         """
         self._inherited.clear_caches()
         if self.recover:
-            call(self.runner, self.recover)
+            call_user_function(self.runner, self.recover)
         was = self._inherited.fingerprints() if self.recover else self._inherited.initial_fingerprints
         arguments = promised.returned, values[: promised.acknowledged]
-        if (result := call(self.runner, self.check, *arguments[: self._arguments])) is False:
+        if (result := call_user_function(self.runner, self.check, *arguments[: self._arguments])) is False:
             raise AssertionError("the check returned False")
         if not isinstance(result, bool | CleanExit | None):
             raise Misuse(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
@@ -209,7 +209,9 @@ class CrashTest:
         if not run.end.has_changed:
             raise refusal_error(f"the action changed no file in {self.forks.folder}, so no power cut can harm it")
         if run.times:
-            ready = next(at for at, step in enumerate(run.parser.steps) if step.action == ProgramOutputMark(READY_MARK))
+            ready = next(
+                at for at, step in enumerate(run.parser.steps) if step.action == ProgramOutputMark(FAULTS_BEGIN_MARK)
+            )
             tree = PowerCutReplay(run.parser, AcknowledgedProgress(), set()).advance_to(ready).tree()
             self.real_trees.append({name: one._replace(times_ns=run.times.get(name)) for name, one in tree.items()})
         self.real_trees.append(read_tree(self.forks.folder))
@@ -301,7 +303,7 @@ class CrashTest:
                 os.environ["TMPDIR"] = tempfile.tempdir = scratch
             if injector:
                 injector.connect(handle.marks.fileno())
-            handle.mark(open_files_mark())
+            handle.mark(format_inherited_fds_mark())
             return function(handle)
 
         __tracebackhide__ = True
@@ -383,7 +385,7 @@ class CrashTest:
     def _warn_or_refuse(self, text: str, *, is_certain: bool = True) -> None:
         __tracebackhide__ = True
         if self.strict and is_certain:
-            raise refusal_error(f"{text}. {NOT_STRICT_HINT}")
+            raise refusal_error(f"{text}. {USE_STRICT_FALSE_HINT}")
         self.warnings[text] = None
 
 

@@ -25,7 +25,7 @@ from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
 _TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
-class Entry(NamedTuple):
+class TreeEntry(NamedTuple):
     """One item of a directory tree.
 
     `content` is bytes for a file, None for a directory, and a str for a symbolic link (its target) or a socket
@@ -39,7 +39,7 @@ class Entry(NamedTuple):
     """The times of the file's last access and last modification, in nanoseconds."""
 
 
-Tree = dict[str, Entry]
+Tree = dict[str, TreeEntry]
 """The contents of a folder, by relative path. A directory comes before the items in it."""
 
 
@@ -48,7 +48,7 @@ def is_in_folder(folder: Path | str, path: str) -> bool:
     return f"{path}/".startswith(f"{str(folder).rstrip('/')}/")
 
 
-def open_descriptors() -> dict[int, str]:
+def open_descriptor_paths() -> dict[int, str]:
     """Return the path of each file descriptor that this process has open, by descriptor number."""
     found = {}
     for number in os.listdir("/proc/self/fd"):
@@ -123,7 +123,7 @@ def _raise_terminated(number: int, _: object) -> None:
     raise _Terminated(number)
 
 
-def restore_signals() -> None:
+def reset_termination_signals() -> None:
     """Give SIGTERM and SIGHUP their default action back, if `moved_aside` has replaced it. Each forked process calls
     this first."""
     for number in _TERMINATION_SIGNALS:
@@ -144,11 +144,11 @@ def _raise_on_termination() -> Iterator[None]:
                 signal.signal(number, _raise_terminated)
         yield
     except _Terminated as error:
-        restore_signals()
+        reset_termination_signals()
         signal.raise_signal(error.args[0])
         raise SystemExit(128 + error.args[0]) from None  # the first process of a container ignores the signal
     finally:
-        restore_signals()
+        reset_termination_signals()
 
 
 @contextmanager
@@ -170,7 +170,7 @@ def _defer_signals() -> Iterator[None]:
 def _refuse_if_in_use(folder: Path) -> None:
     def held() -> list[str]:
         maps = os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
-        paths = (*open_descriptors().values(), *(line.split(maxsplit=5)[-1] for line in maps))
+        paths = (*open_descriptor_paths().values(), *(line.split(maxsplit=5)[-1] for line in maps))
         return [path for path in paths if is_in_folder(folder, path)]
 
     __tracebackhide__ = True
@@ -206,11 +206,11 @@ def read_tree(folder: Path) -> Tree:
         else:
             raise refusal_error(f"{path} is not a file, a directory or a symbolic link")
         times_ns = status.st_atime_ns, status.st_mtime_ns
-        tree[str(path.relative_to(folder))] = Entry(content, status.st_ino, stat.S_IMODE(status.st_mode), times_ns)
+        tree[str(path.relative_to(folder))] = TreeEntry(content, status.st_ino, stat.S_IMODE(status.st_mode), times_ns)
     return tree
 
 
-def read_access_and_change_times(folder: Path) -> dict[str, tuple[int, int]]:
+def read_atimes_and_mtimes(folder: Path) -> dict[str, tuple[int, int]]:
     """Return the access and modification time of each file in `folder`, by relative path. No file is opened, because
     closing it would release the process's locks on it."""
     found = {}

@@ -20,7 +20,7 @@ import trio
 from shardkv.tools.common.scheduler import require_trio_private_names
 from shardkv.tools.testkit.check_crashes.side_effects import explain_harness_caused_error
 from shardkv.tools.testkit.world.base.current import NotSimulated
-from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_failure
+from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_check_failure
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 UserFunction = Callable[..., object]
@@ -61,19 +61,19 @@ def has_required_positional_at(function: UserFunction, position: int, name: str)
     return False
 
 
-def call(runner: asyncio.Runner | None, function: UserFunction, *args: object) -> object:
+def call_user_function(runner: asyncio.Runner | None, function: UserFunction, *args: object) -> object:
     """Call one of the user's functions. Without a runner, an async one runs on Trio. `sys.exit(0)` counts as a
     return."""
     pid = os.getpid()
     try:
-        return _call(runner, function, *args)
+        return _call_and_await(runner, function, *args)
     except SystemExit as error:
         if os.getpid() != pid:  # a fork of the program must really end
             raise
         return as_clean_exit(error)
 
 
-def _call(runner: asyncio.Runner | None, function: UserFunction, *args: object) -> object:
+def _call_and_await(runner: asyncio.Runner | None, function: UserFunction, *args: object) -> object:
     result = function(*args)
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise Misuse(f"check_crashes: {function!r} returns a generator, whose code would never run")
@@ -145,7 +145,7 @@ class ForkFailure(NamedTuple):
         ending, trace = RunOutcome.of(error), traceback.TracebackException.from_exception(error)
         trace.stack[:] = [frame for frame in trace.stack if not frame.filename.startswith(OWN_SOURCE_DIRECTORY)]
         classes = [_class_id(kind) for kind in type(error).__mro__]
-        ends_test = isinstance(error, NotSimulated | Misuse) or not is_failure(error)
+        ends_test = isinstance(error, NotSimulated | Misuse) or not is_check_failure(error)
         stack = "".join(trace.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
         return cls(
             ending.error, ending.cause, stack, str(error), classes, ends_test, explain_harness_caused_error(error)

@@ -13,12 +13,12 @@ from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.source_lines import is_user_code
-from shardkv.tools.testkit.world.base.module_state import ModuleState, _names_in_code
+from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher, _names_in_code
 from shardkv.tools.testkit.world.base.user_code import is_stdlib_or_tool
 from shardkv.tools.testkit.world.files.cache_detection import could_cache_file_contents
 
 
-class Variable(NamedTuple):
+class InheritedVariable(NamedTuple):
     """A variable that the user's check may read. `read` returns its current value."""
 
     name: str
@@ -30,13 +30,13 @@ class Variable(NamedTuple):
     """False if the function that uses this global is in a different module from the check."""
 
 
-class InheritedState(ModuleState):
+class InheritedState(ModuleStateWatcher):
     """The variables that a check uses, directly or through the user's functions that it calls. It is built before any
     fork."""
 
     def __init__(self, check: Callable[..., object]) -> None:
         super().__init__()
-        self.variables = [Variable("the check itself", lambda: check)]
+        self.variables = [InheritedVariable("the check itself", lambda: check)]
         self._check_globals: dict[str, Any] | None = None
         seen = {}
         for variable in self.variables:
@@ -71,7 +71,7 @@ class InheritedState(ModuleState):
         `since`."""
         return [at for at, now in enumerate(self.fingerprints()) if now != since[at]]
 
-    def _variables_of(self, thing: Any, by: Variable) -> Iterator[Variable]:
+    def _variables_of(self, thing: Any, by: InheritedVariable) -> Iterator[InheritedVariable]:
         kind, parts = type(thing), {}
         if kind is FunctionType:
             yield from self._variables_of_function(thing, by)
@@ -85,7 +85,7 @@ class InheritedState(ModuleState):
             parts = {by.name: kind.__call__}
         yield from (by._replace(name=name, read=partial(parts.get, name)) for name in parts)
 
-    def _variables_of_function(self, function: FunctionType, by: Variable) -> Iterator[Variable]:
+    def _variables_of_function(self, function: FunctionType, by: InheritedVariable) -> Iterator[InheritedVariable]:
         code, space = function.__code__, function.__globals__
         if not is_user_code(space, code.co_filename) and (
             self._check_globals is not None or hasattr(function, "__wrapped__")
@@ -103,7 +103,7 @@ class InheritedState(ModuleState):
             *(by._replace(name=name, read=partial(_cell_contents, cell)) for name, cell in cells),
             *(by._replace(name=name, read=partial(defaults.get, name)) for name in defaults),
             *(
-                Variable(name, partial(space.get, name), is_direct, space is self._check_globals)
+                InheritedVariable(name, partial(space.get, name), is_direct, space is self._check_globals)
                 for name in sorted(names.variables)
             ),
         ]

@@ -26,13 +26,13 @@ from shardkv.tools.testkit.check_crashes.buffered import WRITE_POINT_MARK_PREFIX
 from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
 from shardkv.tools.testkit.check_crashes.folder import is_in_folder
 from shardkv.tools.testkit.check_crashes.functions import Misuse, thread_and_subtest_errors
-from shardkv.tools.testkit.check_crashes.seccomp import InterceptedCall, install_filter, receive
+from shardkv.tools.testkit.check_crashes.seccomp import InterceptedCall, install_filter, receive_intercepted_call
 from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.base.user_code import TEST_TOOL_PACKAGES
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
-NO_SHORT_WRITES_REMARK = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
-THREAD_NOT_JOINED_REMARK = (
+GAP_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
+GAP_THREAD_NOT_JOINED = (
     "the exit during a thread's work: this Python does not wait for a thread whose join() was interrupted"
 )
 _DESCRIPTOR_CALL_VERBS = {"close": "close", "fsync": "fsync", "fdatasync": "fsync", "ftruncate": "truncate"}
@@ -218,7 +218,7 @@ class Injector:
         if self._listener < 0:
             (self._listener,) = socket.recv_fds(self._ours, 1, 1, socket.MSG_CMSG_CLOEXEC)[1]  # type: ignore[attr-defined, unused-ignore]
             self._stack.callback(os.close, self._listener)
-        elif request := receive(self._listener):
+        elif request := receive_intercepted_call(self._listener):
             call = None
             with suppress(OSError, OverflowError, struct.error):  # a bad descriptor or address; the kernel reports it
                 call = self._parse_file_call(request, position) if self._flags[_ARMED_FLAG_INDEX] else None
@@ -257,7 +257,7 @@ class Injector:
             self.write_points.append(call.point)
             if self.fault and not self.faulted_call:  # a run with a fault announces only the chosen point
                 self.faulted_call, self._flags[_INJECTED_FLAG_INDEX] = call, True
-                _interrupt(request, pid)
+                _send_sigint_during_call(request, pid)
             return None
         self.calls.append(call)
         if not (fault := self.fault) or fault.point or not calls_affected_by(fault.kind, [call]):
@@ -273,17 +273,15 @@ class Injector:
         result = None if fault.kind == "interrupt" else -errno.ENOSPC
         if fault.is_short:
             try:
-                result = _write_a_part(request, call.size_bytes // 2)
+                result = _perform_short_write(request, call.size_bytes // 2)
             except OSError as error:
                 is_forbidden = error.errno in (errno.EPERM, errno.ENOSYS)
-                self.gaps.add(
-                    NO_SHORT_WRITES_REMARK if is_forbidden else f"a short write, which failed: {error.strerror}"
-                )
+                self.gaps.add(GAP_SHORT_WRITES if is_forbidden else f"a short write, which failed: {error.strerror}")
                 return None
             self._fails_next = call.path if fault.fails == "once" else ""
         self.faulted_call, self._flags[_INJECTED_FLAG_INDEX] = call, True
         if fault.kind == "interrupt":
-            _interrupt(request, pid)
+            _send_sigint_during_call(request, pid)
         return result
 
 
@@ -327,7 +325,7 @@ def _write_buffer_addresses(request: InterceptedCall) -> list[tuple[int, int]]:
     return list(struct.iter_unpack("QQ", request.read_memory(address, 16 * min(count, 1024))))
 
 
-def _write_a_part(request: InterceptedCall, size_bytes: int) -> int:
+def _perform_short_write(request: InterceptedCall, size_bytes: int) -> int:
     data = b"".join(request.read_memory(*buffer) for buffer in _write_buffer_addresses(request))[:size_bytes]
     offset = ctypes.c_long(request.arguments[3]).value if request.name.startswith("p") else -1
     descriptor = request.duplicate_fd()
@@ -339,7 +337,7 @@ def _write_a_part(request: InterceptedCall, size_bytes: int) -> int:
         os.close(descriptor)
 
 
-def _interrupt(request: InterceptedCall, pid: int) -> None:
+def _send_sigint_during_call(request: InterceptedCall, pid: int) -> None:
     """Send SIGINT to the whole process group `pid`, as Ctrl-C in a terminal does, while the system call `request`
     waits."""
     with suppress(OSError, IndexError):
@@ -365,4 +363,4 @@ def _run_interpreter_shutdown(runner: asyncio.Runner | None) -> list[str]:
     ]
     while any(thread.ident in sys._current_frames() for thread in left):
         select.poll().poll(5)
-    return [THREAD_NOT_JOINED_REMARK] if left else []
+    return [GAP_THREAD_NOT_JOINED] if left else []

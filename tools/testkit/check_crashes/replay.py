@@ -13,8 +13,8 @@ from copy import copy
 from random import Random
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.check_crashes.folder import Entry, Tree
-from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED_MARK, READY_MARK, TraceParser
+from shardkv.tools.testkit.check_crashes.folder import Tree, TreeEntry
+from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED_MARK, FAULTS_BEGIN_MARK, TraceParser
 from shardkv.tools.testkit.powercut import disk as tape
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK, TOO_MANY_STATES_REMARK
 from shardkv.tools.testkit.world.disk.call_log import CallLog
@@ -28,7 +28,7 @@ from shardkv.tools.testkit.world.disk.model import (
     Node,
     Symlink,
 )
-from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskStates, UnsyncedChanges
+from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskCrashStates, UnsyncedChanges
 
 FILE_CHANGE_ACTIONS = (tape.Write, tape.Resize, tape.NameChanges, tape.Chmod)
 
@@ -47,8 +47,8 @@ def crash_points(parser: TraceParser) -> list[int]:
     many lines.
     """
     steps = parser.steps
-    first = steps.index(next(step for step in steps if step.action == tape.ProgramOutputMark(READY_MARK))) + 1
-    cuts = [at for at in range(first, len(steps)) if _is_sync_or_ack(steps[at]) or _is_change(steps[at])]
+    first = steps.index(next(step for step in steps if step.action == tape.ProgramOutputMark(FAULTS_BEGIN_MARK))) + 1
+    cuts = [at for at in range(first, len(steps)) if _is_sync_or_ack(steps[at]) or _begins_file_change(steps[at])]
     Random(0).shuffle(cuts)
     seen, turn = Counter[tuple[str, type]](), {}
     for at in cuts:
@@ -57,7 +57,7 @@ def crash_points(parser: TraceParser) -> list[int]:
     return [len(steps), *sorted(cuts, key=turn.__getitem__)]
 
 
-def _is_change(step: tape.Step) -> bool:
+def _begins_file_change(step: tape.Step) -> bool:
     return step.moment is tape.BEGIN and isinstance(step.action, FILE_CHANGE_ACTIONS)
 
 
@@ -82,7 +82,7 @@ class PowerCutReplay:
         self.parser, self.promised, self.cut, self._gaps = parser, promised, 0, gaps
         self.has_changed = self._is_ready = False
         self.written: set[int] = set()
-        """The inodes of the files that were written since `READY_MARK`."""
+        """The inodes of the files that were written since `FAULTS_BEGIN_MARK`."""
         self._names, self._log = DirectoryTree(), CallLog()
         self._nodes: dict[int | None, Node] = {tape.ROOT_NODE: self._names.root}
         self._paths: dict[int | None, str] = {tape.ROOT_NODE: "."}
@@ -104,7 +104,7 @@ class PowerCutReplay:
         begins, action = step.moment is tape.BEGIN, step.action
         self._when.setdefault((step.call, step.moment), len(self._when))
         if self._is_ready and begins and not isinstance(action, tape.Sync | tape.Chmod):
-            self.has_changed |= _is_change(step)
+            self.has_changed |= _begins_file_change(step)
             self._gaps.update([ONE_SIDED_RENAME_REMARK] if self._names.unsynced_targets else [])
         match action:
             case tape.NewNode(node, True, _, mode) if begins:
@@ -125,7 +125,7 @@ class PowerCutReplay:
                 began = self._when[step.call, tape.BEGIN]
                 self._log_call(step, f"fsync {self._paths[node]}")
                 self._sync(self._nodes[node], lambda call: self._when.get((call, tape.END), began) < began)
-            case tape.ProgramOutputMark(text) if begins and text == READY_MARK:
+            case tape.ProgramOutputMark(text) if begins and text == FAULTS_BEGIN_MARK:
                 for file in list(self._since_sync):
                     self._sync(file, lambda _: True)
                 self._names.sync_all()
@@ -217,7 +217,7 @@ class PowerCutReplay:
         if self.cut < len(self.parser.steps) and not _is_sync_or_ack(self.parser.steps[self.cut]):
             yield None
             return
-        states = DiskStates(self._unsynced, Random(0))
+        states = DiskCrashStates(self._unsynced, Random(0))
         yield from (state for _, state in states)
         self._gaps.update([] if states.exact else [TOO_MANY_STATES_REMARK])
 
@@ -239,7 +239,7 @@ class PowerCutReplay:
                 size_bytes, pages = files.get(node, (node.size_bytes, {}))
                 pages, count = node.pages | pages, -(-size_bytes // PAGE_BYTES)
                 content = b"".join(pages.get(at, b"").ljust(PAGE_BYTES, b"\0") for at in range(count))[:size_bytes]
-            tree[path] = Entry(content, id(node), self._modes[node])
+            tree[path] = TreeEntry(content, id(node), self._modes[node])
         return tree
 
     def explain(self, state: DiskCrashState | None) -> tuple[int, list[str]]:
@@ -288,7 +288,7 @@ class KillReplay(PowerCutReplay):
             for path, (old, inode, mode, _) in tree.items():
                 if inode == id(self._nodes[write.file]) and isinstance(old, bytes):
                     head = old[: write.offset].ljust(write.offset, b"\0")
-                    tree[path] = Entry(head + write.data[:state] + old[write.offset + state :], inode, mode)
+                    tree[path] = TreeEntry(head + write.data[:state] + old[write.offset + state :], inode, mode)
         return tree
 
     def explain(self, state: Any) -> tuple[int, list[str]]:

@@ -67,7 +67,7 @@ def _format_interrupted_sweeps(
         lines.append(f"{kind}: {'not tried' if sweep in unfinished[1:] else sweep.summary([])}")
     for sweep in sweeps.values():
         if sweep.failures:
-            lines += ["", *_format_failures(test, sweep)]
+            lines += ["", *_save_and_format_failures(test, sweep)]
     return InterruptedWorkNote("\n".join(lines).rstrip())
 
 
@@ -88,7 +88,7 @@ def _summarize_or_fail(
         return summary
     lines = []
     for sweep in failed:
-        lines += _format_failures(test, sweep)
+        lines += _save_and_format_failures(test, sweep)
         if sweep.kind == "crash":
             kill = sweeps.get("kill") or KillSweep(test, "kill", progress)
             try:
@@ -100,7 +100,7 @@ def _summarize_or_fail(
     raise AssertionError("\n".join([*lines, summary])) from failed[0].causes()[0].failure.error()
 
 
-def _format_failures(test: CrashTest, sweep: BaseSweep) -> list[str]:
+def _save_and_format_failures(test: CrashTest, sweep: BaseSweep) -> list[str]:
     causes, lines = sweep.causes(), []
     for failed in causes[:MAX_CAUSES_SHOWN]:
         keep_latest_failure_folder(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")

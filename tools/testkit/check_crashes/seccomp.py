@@ -95,7 +95,7 @@ def _syscall(*numbers: int) -> int:
 
 def install_filter() -> int:
     """Install a seccomp filter that makes each later file call of this process wait for an answer. Return the
-    descriptor from which another process takes these calls with `receive`."""
+    descriptor from which another process takes these calls with `receive_intercepted_call`."""
     needs = 'the kinds "interrupt" and "disk-full" need'
     if not _AUDIT_ARCH or struct.calcsize("P") != 8:
         raise refusal_error(f"{needs} a 64-bit Python on one of {', '.join(_SYSCALLS_BY_ARCHITECTURE)}")
@@ -157,7 +157,7 @@ class InterceptedCall(NamedTuple):
             os.close(process)
 
 
-def receive(listener: int) -> InterceptedCall | None:
+def receive_intercepted_call(listener: int) -> InterceptedCall | None:
     """Take the next intercepted system call from the seccomp descriptor `listener`. Return None if a signal has
     withdrawn the call."""
     try:

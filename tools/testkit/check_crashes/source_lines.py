@@ -29,7 +29,7 @@ def is_user_code(module_globals: dict[str, Any], file: str) -> bool:
 
 
 @cache
-def _is_traced(module: str, file: str) -> bool:
+def _should_trace_lines(module: str, file: str) -> bool:
     # The hooks on buffered writes make named tuples. Tracing those would keep a hook's frame alive, and its file open.
     return not (is_stdlib_or_tool(module, file) or module.startswith("namedtuple_"))
 
@@ -39,7 +39,7 @@ def _is_harness_file(file: str) -> bool:
     return file.startswith(OWN_SOURCE_DIRECTORY) and file != f"{OWN_SOURCE_DIRECTORY}buffered.py"
 
 
-def source_line(frame: FrameType | None, number: int) -> str:
+def source_line_to_show(frame: FrameType | None, number: int) -> str:
     """Return the source line to show for a file call that was made at line `number` of `frame`: the innermost line that
     belongs neither to Python nor to a test tool. If that is in an installed package, the user's calling line is added.
     """
@@ -82,7 +82,7 @@ def start_marking_source_lines(trace: Path, marks: int, mark: Callable[[str], No
             nonlocal position, marked, latest, number
             if view[position]:
                 begin, position = position, end_of_trace()
-                if is_a_call.search(view, begin, position) and (line := source_line(latest, number)) not in (
+                if is_a_call.search(view, begin, position) and (line := source_line_to_show(latest, number)) not in (
                     "",
                     marked,
                 ):
@@ -93,7 +93,11 @@ def start_marking_source_lines(trace: Path, marks: int, mark: Callable[[str], No
             return on_event
 
         def on_call(frame: FrameType, event: str, _: object) -> Any:
-            return on_event if _is_traced(frame.f_globals.get("__name__") or "", frame.f_code.co_filename) else None
+            return (
+                on_event
+                if _should_trace_lines(frame.f_globals.get("__name__") or "", frame.f_code.co_filename)
+                else None
+            )
 
         install(hook := on_event if by_profile else on_call)
         return hook(*first) if first else None

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from shardkv.tools.testkit.check_crashes.folder import Tree, open_descriptors
+from shardkv.tools.testkit.check_crashes.folder import Tree, open_descriptor_paths
 from shardkv.tools.testkit.powercut.disk import (
     Action,
     CallPhase,
@@ -38,30 +38,30 @@ from shardkv.tools.testkit.powercut.recording import (
 (
     INHERITED_FDS_MARK,
     SOURCE_LINE_MARK,
-    READY_MARK,
+    FAULTS_BEGIN_MARK,
     ACKNOWLEDGED_MARK,
     RETURNED_MARK,
     BUFFERED_WRITE_MARK,
-    NOTE_MARK,
+    FAILURE_HINT_MARK,
     EXITING_MARK,
 ) = "ILRAEBNX"
-"""The first character of each kind of mark. Faults are injected only after `READY_MARK`. `EXITING_MARK` comes before
-the program's `atexit` handlers run."""
+"""The first character of each kind of mark. Faults are injected only after `FAULTS_BEGIN_MARK`. `EXITING_MARK` comes
+before the program's `atexit` handlers run."""
 ANONYMOUS_MMAP_FLAG = b"MAP_ANONYMOUS"
 """The flag of an `mmap` that has no file. Python makes such calls whenever its stack grows."""
 
 
-def open_files_mark() -> str:
+def format_inherited_fds_mark() -> str:
     """Return the mark that lists the descriptors that this fork has open.
 
     The test's process cannot list them itself, because libraries close descriptors when a process forks.
     """
     return INHERITED_FDS_MARK + json.dumps(
-        [(number, path, os.get_inheritable(number)) for number, path in open_descriptors().items()]
+        [(number, path, os.get_inheritable(number)) for number, path in open_descriptor_paths().items()]
     )
 
 
-def _lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
+def _read_strace_lines(trace: Path, positions: dict[int, int]) -> Iterator[str]:
     """Yield the lines of strace's output file, up to the zero bytes that pad it, except lines that were cut off and
     most anonymous `mmap` calls. The offset at which each line begins is added to `positions`."""
     with trace.open("rb") as file:
@@ -91,7 +91,7 @@ def _permission_mode_of_call(call: Syscall) -> int:
     return int(found[-1], 8) & 0o7777 if found else 0o666
 
 
-def _with_mode(actions: list[Action], mode: int | None) -> list[Action]:
+def _with_permission_mode(actions: list[Action], mode: int | None) -> list[Action]:
     return [replace(one, mode=mode) if isinstance(one, NewNode) and not one.target else one for one in actions]
 
 
@@ -110,9 +110,10 @@ class TraceParser(_RecordingBuilder):
         self.positions: dict[int, int] = {}
         """The offset at which each system call begins in the trace file, by the call's number."""
         self.threads: set[int] = set()
-        """The ids of the threads that have added steps to the recording since the mark `READY_MARK`."""
+        """The ids of the threads that have added steps to the recording since the mark `FAULTS_BEGIN_MARK`."""
         self.notes: dict[str, None] = {}
-        """The hints for a failure report that the fork has sent since the mark `READY_MARK`, as an ordered set."""
+        """The hints for a failure report that the fork has sent since the mark `FAULTS_BEGIN_MARK`, as an ordered
+        set."""
         self._escapes: list[str] = []
         self._before_exit: tuple[set[str], list[str]] | None = None  # `outside` and `_escapes` at `EXITING_MARK`
         self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
@@ -130,7 +131,7 @@ class TraceParser(_RecordingBuilder):
             if inode in nodes:
                 actions += self._link_node(path, nodes[inode])
                 continue
-            actions += _with_mode(
+            actions += _with_permission_mode(
                 self._create_at(path, content is None, content if isinstance(content, str) else ""), mode
             )
             if isinstance(content, bytes):
@@ -141,12 +142,15 @@ class TraceParser(_RecordingBuilder):
     def read(self, trace: Path) -> None:
         """Parse the strace output in the file `trace` into `steps`. Raises `BadTrace` if it cannot be modelled."""
         threads = {}
-        for begins, call in self._in_real_order(parse_syscalls(_lines(trace, self.positions))):
+        for begins, call in self._in_real_order(parse_syscalls(_read_strace_lines(trace, self.positions))):
             count = len(self.steps)
             self.add_call(begins, call)
             if begins and len(self.steps) > count:
                 threads[call.number] = call.thread
-                if self.steps[-1].action not in (ProgramOutputMark(READY_MARK), ProgramOutputMark(RETURNED_MARK)):
+                if self.steps[-1].action not in (
+                    ProgramOutputMark(FAULTS_BEGIN_MARK),
+                    ProgramOutputMark(RETURNED_MARK),
+                ):
                     self.threads.add(call.thread)
         self.end()
         self._marked[0].sort()
@@ -221,10 +225,12 @@ class TraceParser(_RecordingBuilder):
     def _on_open(self, call: Syscall) -> list[Action]:
         actions = super()._on_open(call)
         is_new = any(isinstance(one, NewNode) for one in actions)
-        return _with_mode(actions, _permission_mode_of_call(call) & ~self._process.umask) if is_new else actions
+        return (
+            _with_permission_mode(actions, _permission_mode_of_call(call) & ~self._process.umask) if is_new else actions
+        )
 
     def _on_mkdir(self, call: Syscall) -> list[Action]:
-        return _with_mode(super()._on_mkdir(call), _permission_mode_of_call(call) & ~self._process.umask)
+        return _with_permission_mode(super()._on_mkdir(call), _permission_mode_of_call(call) & ~self._process.umask)
 
     def _on_chmod(self, call: Syscall) -> list[Action]:
         path = f"/proc/self/fd/{call.descriptor()}" if call.name == "fchmod" else self._path(call)
@@ -235,7 +241,7 @@ class TraceParser(_RecordingBuilder):
         """Remove all permission modes from the recording. This is needed when something that the trace does not show
         has set a mode."""
         steps = (step for step in self.steps if not isinstance(step.action, Chmod))
-        self.steps = [replace(step, action=_with_mode([step.action], None)[0]) for step in steps]
+        self.steps = [replace(step, action=_with_permission_mode([step.action], None)[0]) for step in steps]
 
     def _on_unlink(self, call: Syscall) -> list[Action]:
         path = self._path(call)
@@ -257,7 +263,7 @@ class TraceParser(_RecordingBuilder):
         if not opened.marks:
             return super()._on_write(call)
         text = os.fsdecode(call.strings()[0])
-        if text == READY_MARK:
+        if text == FAULTS_BEGIN_MARK:
             self.threads.clear()
             self.notes.clear()
         elif text[0] == INHERITED_FDS_MARK:
@@ -269,11 +275,11 @@ class TraceParser(_RecordingBuilder):
             position, _, line = text[1:].partition(" ")
             for thread in (call.thread, 0):
                 self._marked.setdefault(thread, []).append((int(position), line))
-        elif text[0] == NOTE_MARK:
+        elif text[0] == FAILURE_HINT_MARK:
             self.notes[text[1:]] = None
         elif text == EXITING_MARK:
             self._before_exit = set(self.outside), list(self._escapes)
-        return [ProgramOutputMark(text)] if text[0] in (READY_MARK, ACKNOWLEDGED_MARK, RETURNED_MARK) else []
+        return [ProgramOutputMark(text)] if text[0] in (FAULTS_BEGIN_MARK, ACKNOWLEDGED_MARK, RETURNED_MARK) else []
 
     _on_symlinkat = _on_symlink
     _on_unlinkat = _on_unlink
@@ -299,7 +305,7 @@ class FilesReadByCheckParser(TraceParser):
     def read(self, trace: Path) -> None:
         """Parse `trace`, and set `has_looked` and `opened`. Failed calls count too, since a check may look for a
         missing file."""
-        for begins, call in parse_syscalls(_lines(trace, {}), failed=True):
+        for begins, call in parse_syscalls(_read_strace_lines(trace, {}), failed=True):
             with suppress(BadTrace):
                 if call.result >= 0:
                     self.add_call(begins, call)

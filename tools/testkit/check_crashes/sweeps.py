@@ -29,7 +29,7 @@ SWALLOWED_ERROR_HINT = (
     "The action raised nothing, so `returned` is true. If the program returns its errors, raise them in the action, "
     "or use `acknowledge`."
 )
-CALLS_DIFFER_REMARK = "some calls, because the file calls differ from run to run"
+GAP_CALLS_DIFFER = "some calls, because the file calls differ from run to run"
 ATEXIT_WROTE_OUTSIDE_FOLDER_REMARK = "an atexit handler changed something outside of the folder, which is not undone"
 
 
@@ -199,7 +199,9 @@ class PowerCutSweep(BaseSweep):
                             runs, left = min(runs, 2 * STATES_TO_TRY_AFTER_FAILURE), STATES_TO_TRY_AFTER_FAILURE
                         lost, calls = replay.explain(loss)
                         self._record_failure(
-                            FailedState((lost, cut), failure, [*earlier, *calls, *_side_effect_notes(run)], tree)
+                            FailedState(
+                                (lost, cut), failure, [*earlier, *calls, *_harness_side_effect_hints(run)], tree
+                            )
                         )
                     elif self.test.recover and not earlier:
                         self._passed.append(partial(self._rebuild_state, run, cut, loss))
@@ -248,7 +250,7 @@ class InterruptOrDiskFullSweep(BaseSweep):
                 self._remarks.add(ATEXIT_WROTE_OUTSIDE_FOLDER_REMARK)
             if not faulted_run.injector.faulted_call:
                 if not faulted_run.injector.gaps:
-                    self._gaps.add(CALLS_DIFFER_REMARK)
+                    self._gaps.add(GAP_CALLS_DIFFER)
                 continue
             self._count += 1
             line = self._planned_line(run, faulted_run, fault)
@@ -277,7 +279,7 @@ class InterruptOrDiskFullSweep(BaseSweep):
         planned = calls_affected_by(self.kind, run.injector.calls)[: fault.number + 1]
         made = calls_affected_by(self.kind, faulted_run.injector.calls)[: fault.number + 1]
         if [call.verb for call in planned] != [call.verb for call in made]:
-            self._gaps.add(CALLS_DIFFER_REMARK)
+            self._gaps.add(GAP_CALLS_DIFFER)
             return ""
         return _source_line_of(run, planned[-1])
 
@@ -370,7 +372,7 @@ class InterruptSweep(InterruptOrDiskFullSweep):
         self._try_each(run, faults, min(runs, STATES_TO_TRY_AFTER_FAILURE) if self.failures else runs, earlier)
 
 
-def _side_effect_notes(run: RecordedRun) -> list[str]:
+def _harness_side_effect_hints(run: RecordedRun) -> list[str]:
     """Return the report's lines on what `check_crashes` itself may have caused in `run`."""
     is_interrupted = run.injector and run.injector.fault and run.injector.fault.kind == "interrupt"
     return [f"{note}." for note in run.parser.notes if note != CHILD_KILLED_HINT or is_interrupted]
@@ -403,7 +405,7 @@ def _format_calls(run: RecordedRun, line: str) -> list[str]:
         lines.append(f"      {run.ending}")
     elif run.end.promised.returned > run.start.promised.returned:
         lines.append(SWALLOWED_ERROR_HINT)
-    return [*lines, *_side_effect_notes(run)]
+    return [*lines, *_harness_side_effect_hints(run)]
 
 
 def _state_key(tree: Tree, promised: AcknowledgedProgress) -> bytes:

@@ -23,7 +23,7 @@ UNAWAITED_COROUTINE_HOOK = "_warn_unawaited_coroutine"
 that call does not depend on the test's warning filters."""
 
 
-class ForgottenAwaits:
+class MissingAwaitDetector:
     """A watch for calls of public async methods that are never awaited. It does not modify the objects that it watches,
     so a test can mock or decorate their methods. `report` gets one sentence for each such call."""
 

@@ -17,7 +17,7 @@ from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import KvError, NoKey
 from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
+from shardkv.tools.testkit.harness.progress import PeerProgress, leader_with_quorum
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, ShardStatus, decode_reply, statuses_of
@@ -41,7 +41,7 @@ class ChangeCheckClusterProtocol(Protocol):
 
     def _active_faults(self) -> list[str]: ...
 
-    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]: ...
+    async def _progress(self, names: Sequence[str]) -> dict[str, PeerProgress]: ...
 
 
 class ChangeFindings(NamedTuple):

@@ -171,13 +171,13 @@ class _Churn:
             await self.group.append(await self.group.leader(), 2)
             return
         move, _ = await self._plan_move()
-        with _slow_leaderless_retries():
+        with _slowing_leaderless_retries():
             await self._mover.send_and_abandon(move)
         await self._end_change(move)
 
     async def _end_change(self, move: MoveRequest) -> None:
         __tracebackhide__ = True
-        with _slow_leaderless_retries():
+        with _slowing_leaderless_retries():
             await self._mover.wait_until_idle()
         await self._mover.refresh_status(move)
         self._mover.obstacle = ""
@@ -327,7 +327,7 @@ class _Churn:
 
 
 @contextmanager
-def _slow_leaderless_retries() -> Iterator[None]:
+def _slowing_leaderless_retries() -> Iterator[None]:
     """Make the block's calls pause longer while the controllers have no leader. After the churn's crashes, an election
     often takes half a second.
 

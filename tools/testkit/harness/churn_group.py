@@ -17,7 +17,7 @@ import trio
 from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.testkit.harness.crash_points import POLL_S, CrashTrap
-from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
+from shardkv.tools.testkit.harness.progress import PeerProgress, leader_with_quorum
 from shardkv.tools.testkit.harness.snapshots import CompactFunction
 from shardkv.tools.testkit.harness.workload import WorkloadClusterProtocol
 
@@ -69,7 +69,7 @@ class ChurnedGroup:
         self._cluster, self._gid, self._rng = cluster, gid, rng
         self.peers = sorted(cluster.addresses(gid))
         """The names of the group's peers, which are the same before and after the churn."""
-        self.progress: dict[str, Progress] = {}
+        self.progress: dict[str, PeerProgress] = {}
         """The progress that each running peer reported in the latest poll."""
         self.crashes: list[str] = []
         """The points at which a peer has crashed."""

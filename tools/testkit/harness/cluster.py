@@ -25,7 +25,7 @@ from shardkv.errors import KvError
 from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.places import parse_peer_name, peer_name
 from shardkv.store.engine import CorruptRecord
-from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
+from shardkv.tools.cluster.cut_file import DiskFaults, NetworkFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S
 from shardkv.tools.cluster.procedures.replacement import REPLACE_TIMEOUT_S
@@ -50,12 +50,12 @@ from shardkv.tools.testkit.harness.damage import (
     choose_stored_config,
 )
 from shardkv.tools.testkit.harness.fault_log import FaultLog
-from shardkv.tools.testkit.harness.progress import Progress, leader_with_quorum
+from shardkv.tools.testkit.harness.progress import PeerProgress, leader_with_quorum
 from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_TIMEOUT_S, CompactFunction
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
-State = Literal["running", "paused", "down"]
-Side = str | Iterable[str]
+PeerRunState = Literal["running", "paused", "down"]
+NetworkFaultSide = str | Iterable[str]
 """One side of a network fault: the name of a peer, or several names."""
 
 
@@ -70,7 +70,7 @@ class Cluster(ABC):
 
     def __init__(self) -> None:
         self._faults = FaultLog()
-        self._cuts = Cuts()
+        self._cuts = NetworkFaults()
         self._disk_faults: dict[str, DiskFaults] = {}
         self._failing: dict[str, Callable[[], bool]] = {}
         """For each peer with an active `disk_error`, a function that tells whether one of its commits has failed
@@ -199,7 +199,7 @@ class Cluster(ABC):
             if self._state(claimant) != "paused":
                 return claimant
         self._check_group_exists(gid)
-        with _time_limit(limit_s):
+        with _checked_move_on_after(limit_s):
             while (leader := leader_with_quorum(await self._progress(self._running(gid)), self._reaches)) is None:
                 await trio.sleep(STATUS_CACHE_S)
             return leader
@@ -217,7 +217,7 @@ class Cluster(ABC):
         for gid in gids:
             self._check_group_exists(gid)
         late = ["no peer has answered"]
-        with _time_limit(limit_s), self._pausing_moves():
+        with _checked_move_on_after(limit_s), self._pausing_moves():
             if not gids and self._service:
                 control = self.controller_client()
                 while True:
@@ -370,7 +370,7 @@ class Cluster(ABC):
             raise WrongCall(f"there is no point {point!r}: {hint}")
         if type(occurrence) is not int or not 1 <= occurrence <= MAX_CRASH_OCCURRENCE:
             raise WrongCall(f"occurrence={occurrence!r}: it must be a whole number, 1..{MAX_CRASH_OCCURRENCE}")
-        _time_limit(limit_s)
+        _checked_move_on_after(limit_s)
         if self._faults.strict and not is_new and self._state(name) == "paused":
             raise ClusterError(f"{name} cannot take a crash point: it is paused")
         if (name, point) in self._awaited:
@@ -421,7 +421,7 @@ class Cluster(ABC):
             self._faults.ended += bool(self._cuts.sides)
             self._cut(self._cuts._replace(sides=parts))
 
-    def cut_one_way(self, sources: Side, targets: Side) -> None:
+    def cut_one_way(self, sources: NetworkFaultSide, targets: NetworkFaultSide) -> None:
         """Drop the messages that the peers `sources` send to the peers `targets`, until `heal` is called. Each argument
         is one name or several. Messages in the other direction still arrive, until their connection times out after a
         few seconds, as behind a firewall."""
@@ -432,7 +432,7 @@ class Cluster(ABC):
         ):
             self._add_link_delays([(sender, receiver, inf) for sender in senders for receiver in receivers])
 
-    def slow_link(self, one: Side, other: Side, delay_s: float = 0.2) -> None:
+    def slow_link(self, one: NetworkFaultSide, other: NetworkFaultSide, delay_s: float = 0.2) -> None:
         """Delay the messages between the peers `one` and the peers `other` by `delay_s` in each direction, until `heal`
         is called. Each side is one name or several. A later call replaces the delay of the same link."""
         __tracebackhide__ = True
@@ -448,7 +448,7 @@ class Cluster(ABC):
         self._faults.ended += any((source, target) in slowed for source, target, _ in delays)  # it replaces that delay
         self._cut(self._cuts._replace(delays=(*self._cuts.delays, *delays)))
 
-    def _parse_sides(self, need: str, sides: Sequence[Side]) -> list[list[str]]:
+    def _parse_sides(self, need: str, sides: Sequence[NetworkFaultSide]) -> list[list[str]]:
         __tracebackhide__ = True
         parts = [list(side) if isinstance(side, Iterable) and not isinstance(side, str) else [side] for side in sides]
         for name in (names := [name for part in parts for name in part]):
@@ -462,7 +462,7 @@ class Cluster(ABC):
         `heal_disk`."""
         if any(self._cuts):
             self._faults.ended += 1
-            self._cut(Cuts())
+            self._cut(NetworkFaults())
         self._faults.lines.append("heal")
 
     def _reaches(self, peer: str, other: str) -> bool:
@@ -514,7 +514,7 @@ class Cluster(ABC):
 
     async def _heal_disk(self, name: str, limit_s: float) -> None:
         __tracebackhide__ = True
-        with _time_limit(limit_s):
+        with _checked_move_on_after(limit_s):
             while name in self._failing and self._state(name) != "down":
                 await trio.sleep(POLL_S)
         has_failed = self._failing.pop(name, lambda: True)
@@ -543,7 +543,7 @@ class Cluster(ABC):
             {peer: peer_faults for peer, peer_faults in {**self._disk_faults, name: faults}.items() if any(peer_faults)}
         )
         await trio.lowlevel.checkpoint()
-        with _time_limit(REACH_CRASH_POINT_TIMEOUT_S):
+        with _checked_move_on_after(REACH_CRASH_POINT_TIMEOUT_S):
             while faults.is_full != was_full and self._state(name) == "running":
                 progress = await self._progress(self._running(self._gid_of(name)))
                 leader = leader_with_quorum(progress, self._reaches)
@@ -605,7 +605,7 @@ class Cluster(ABC):
             self._faults.ended += 1
             await self._replace(name, limit_s)
             gid = self._gid_of(name)
-            with _time_limit(limit_s) as limit:
+            with _checked_move_on_after(limit_s) as limit:
                 while name in (up := self._running(gid)) and 2 * (len(up) - 1) > len(self.addresses(gid)):
                     progress = (await self._progress([name])).get(name)
                     if (progress and not progress.recovering) or not all(self._reaches(name, peer) for peer in up):
@@ -646,7 +646,7 @@ class Cluster(ABC):
         for example because the group has no majority.
         """
         __tracebackhide__ = True
-        _time_limit(limit_s)
+        _checked_move_on_after(limit_s)
         self._check_group_exists(gid)
         leader = await self.leader(gid, limit_s) if any(self._cuts) else ""
         self._faults.lines.append(f"snapshot of group {gid}")
@@ -685,7 +685,7 @@ class Cluster(ABC):
     def _changing_members(self, failure: str, limit_s: float) -> Iterator[None]:
         __tracebackhide__ = True
         try:
-            with _time_limit(limit_s) as limit:
+            with _checked_move_on_after(limit_s) as limit:
                 yield
         except KvError as error:
             raise ClusterError(f"{failure}: {error}") from None
@@ -763,14 +763,14 @@ class Cluster(ABC):
     def _gids(self) -> list[int]: ...
 
     @abstractmethod
-    def _state(self, name: str) -> State: ...
+    def _state(self, name: str) -> PeerRunState: ...
 
     @abstractmethod
     def _down(self) -> dict[str, str]:
         """Return the names of the peers that are down, each with a sentence that says why."""
 
     @abstractmethod
-    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
+    async def _progress(self, names: Sequence[str]) -> dict[str, PeerProgress]:
         """Ask these running peers for their role and log positions. Peers that do not answer are left out of the
         result."""
 
@@ -825,7 +825,7 @@ class Cluster(ABC):
         """
 
     @abstractmethod
-    def _cut(self, cuts: Cuts) -> None:
+    def _cut(self, cuts: NetworkFaults) -> None:
         """Replace all faults of the network by `cuts`, and keep them in `self._cuts`."""
 
     @abstractmethod
@@ -897,7 +897,7 @@ def _check_delay(delay_s: float) -> None:
         raise WrongCall(f"delay_s={delay_s!r}: it must be a number of seconds above 0")
 
 
-def _time_limit(limit_s: float) -> trio.CancelScope:
+def _checked_move_on_after(limit_s: float) -> trio.CancelScope:
     if not limit_s >= 0:
         raise WrongCall(f"limit_s={limit_s!r}: it must be 0 or more")
     return trio.move_on_after(limit_s)

@@ -12,7 +12,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.testkit.harness.awaits import check_in_trio
-from shardkv.tools.testkit.harness.kept_connections import connections_to
+from shardkv.tools.testkit.harness.kept_connections import shared_or_new_rpc_client
 
 
 class _PinnedCaller(ControllerCaller):
@@ -53,7 +53,7 @@ class ConnectsForEachCall(ControllerClient):
     async def _call(self, *args: Any, **options: Any) -> Any:
         check_in_trio("the client of the controllers")
         manifest = self._manifest()  # the controllers may have changed
-        async with connections_to(manifest) as rpc:
+        async with shared_or_new_rpc_client(manifest) as rpc:
             sent_before = rpc.requests_sent
             client = ControllerClient(rpc, manifest.controllers)
             # These addresses are current. Otherwise each call would ask a controller for them again.

@@ -15,7 +15,7 @@ from typing import TypeVar
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, KnownExit
-from shardkv.tools.testkit.harness.awaits import ForgottenAwaits
+from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ def now_ms() -> int:
     return int(time.time() * 1000)
 
 
-def calling_source() -> str:
+def calling_test_location() -> str:
     """Return the place in the test that has led to this call, such as "test_a.py:12", or "" in a task of our own."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
@@ -60,7 +60,7 @@ class TimedLines(list[str]):
         mark_step_count_on_active_error(self)
         super().append(line)
         self.times_ms.append(now_ms())
-        self.sources.append(calling_source())
+        self.sources.append(calling_test_location())
 
 
 class FaultLog:
@@ -88,7 +88,7 @@ class FaultLog:
         self.missed: list[str] = []
         """Mistakes that could not be raised where they were noticed. `take_unreported_mistakes` reports them."""
         self._blocks: dict[object, str] = {}
-        self.awaits = ForgottenAwaits(self.missed.append)
+        self.awaits = MissingAwaitDetector(self.missed.append)
 
     def record_kill(self, peers: Iterable[str], why: str) -> None:
         """Record that the fault in the log's latest line takes `peers` down, for the reason `why`."""

@@ -65,7 +65,7 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
         # in which a bug can still strike.
         if "failpoint" in last:
             yield PeerExit(time_ms, process.name, format_crash_reason(last["failpoint"]["point"]), is_planned=True)
-        elif (text := _traceback(run)) and ordered_end in ("", DOWN_REASON_STOPPED) and "stopped" not in last:
+        elif (text := _logged_traceback(run)) and ordered_end in ("", DOWN_REASON_STOPPED) and "stopped" not in last:
             if run is runs[-1]:  # a traceback has no time of its own, but this one is the file's last write
                 time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6)
             why = last_error(text)
@@ -87,7 +87,7 @@ def _read_process_logs(process: PeerProcess) -> tuple[bool, list[_ProcessLog]]:
     while True:
         is_running = process.is_running()
         runs = _split_by_process(process.log_file.read_bytes())
-        seems_to_be_dying = is_running and runs and _traceback(runs[-1])
+        seems_to_be_dying = is_running and runs and _logged_traceback(runs[-1])
         if not seems_to_be_dying or time.monotonic() >= until:
             return is_running, runs
         time.sleep(POLL_S)
@@ -111,6 +111,6 @@ def _split_by_process(log: bytes) -> list[_ProcessLog]:
     return runs
 
 
-def _traceback(run: _ProcessLog) -> str:
+def _logged_traceback(run: _ProcessLog) -> str:
     text = "".join(run.text)
     return text.rstrip() if TRACEBACK_HEADER in text else ""

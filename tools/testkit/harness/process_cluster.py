@@ -24,34 +24,34 @@ from shardkv.errors import KvError
 from shardkv.peer.members import find_members
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.places import MANIFEST_FILE, PEER_PREFIX, parse_peer_name, peer_name, settings_file
+from shardkv.places import MANIFEST_FILE, PEER_NAME_PREFIX, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.store.data_file import table_names
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.reserve import release_reserve
-from shardkv.store.semaphores import remove_unused_below
-from shardkv.tools.cluster.cut_file import DISK_ERROR_EVENT, CutFile, Cuts, DiskFaults
+from shardkv.store.semaphores import remove_unused_semaphores_below
+from shardkv.tools.cluster.cut_file import DISK_ERROR_EVENT, DiskFaults, FaultFileWriter, NetworkFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX as REMOVED_SUFFIX
 from shardkv.tools.cluster.files.peer_file import write_peer_settings
 from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
-from shardkv.tools.cluster.fork_server import fork_server
+from shardkv.tools.cluster.fork_server import get_or_start_fork_server
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S, EXIT_AFTER_SIGNAL_TIMEOUT_S, LocalCluster, UpReport
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
-from shardkv.tools.cluster.remote.peer_calls import POLLING_STATUS_TIMEOUT_S, network, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import POLLING_STATUS_TIMEOUT_S, open_rpc_client, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, failpoint_that_ended_peer
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
-from shardkv.tools.legacy.names import translate_old_layout_fields, with_old_members
+from shardkv.tools.legacy.names import translate_old_layout_fields, with_old_attributes
 from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
-from shardkv.tools.testkit.harness.cluster import Cluster, State, removed_peer_error
+from shardkv.tools.testkit.harness.cluster import Cluster, PeerRunState, removed_peer_error
 from shardkv.tools.testkit.harness.controller_clients import ConnectsForEachCall
 from shardkv.tools.testkit.harness.crash_points import (
     DOWN_REASON_KILLED,
@@ -64,20 +64,20 @@ from shardkv.tools.testkit.harness.crash_points import (
 )
 from shardkv.tools.testkit.harness.damage import RecordChooser
 from shardkv.tools.testkit.harness.fault_log import now_ms
-from shardkv.tools.testkit.harness.kept_connections import connections_to, keeping_connections
+from shardkv.tools.testkit.harness.kept_connections import keeping_connections, shared_or_new_rpc_client
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
-from shardkv.tools.testkit.harness.progress import Progress
+from shardkv.tools.testkit.harness.progress import PeerProgress
 from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record
 from shardkv.tools.testkit.harness.snapshots import CompactFunction, open_compact_function, snapshot_real_peers
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
-from shardkv.tools.testkit.harness.watchdog import KILL_TIMEOUT_S, Watchdog, kill_peers, peers_in
+from shardkv.tools.testkit.harness.watchdog import KILL_TIMEOUT_S, Watchdog, find_peer_processes, kill_peers
 from shardkv.wire.protocol import Method
 
 T = TypeVar("T")
 
 
 @LocalCluster.register  # it was one in the first release
-@with_old_members
+@with_old_attributes
 @explain_wrong_loop
 class ProcessCluster(Cluster):
     """A `ProcessCluster` runs a cluster of real processes on this machine, for a test. It runs inside a `with` or
@@ -99,7 +99,7 @@ class ProcessCluster(Cluster):
         self._local.failpoints = self._failpoints
         self._port_locks = self._local._port_locks = PortLocks()
         self._allows_cuts = cuts
-        self._cut_file: CutFile | None = None
+        self._cut_file: FaultFileWriter | None = None
         self._audit = AuditFile(self._local.folder)
         self._removed_settings: dict[str, PeerSettings] = {}
         self._watchdog: Watchdog | None = None
@@ -191,15 +191,15 @@ class ProcessCluster(Cluster):
             "use `await cluster.settle()`, `(await cluster.disks()).verdict()` and the cluster's own faults"
         )
 
-    def _state(self, name: str) -> State:
+    def _state(self, name: str) -> PeerRunState:
         process = self._local.process(name)
         if not process.is_running():
             return "down"
         return "paused" if process.is_paused() else "running"
 
-    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
+    async def _progress(self, names: Sequence[str]) -> dict[str, PeerProgress]:
         manifest = self._local.manifest
-        async with connections_to(manifest) as rpc:
+        async with shared_or_new_rpc_client(manifest) as rpc:
             statuses = await peer_statuses(
                 rpc, {name: address for name, address in manifest.addresses().items() if name in names}
             )
@@ -230,7 +230,7 @@ class ProcessCluster(Cluster):
 
     async def _add_peer(self, gid: int) -> str:
         manifest = self._local.manifest
-        async with connections_to(manifest) as rpc:
+        async with shared_or_new_rpc_client(manifest) as rpc:
             answer = await find_members(rpc, gid, self.addresses(gid).values())
         if answer is None:
             raise ClusterError(f"no peer was added to group {gid}: none of its peers answers")
@@ -269,7 +269,7 @@ class ProcessCluster(Cluster):
                 if status["next"] != status["cleaned"] or status["left"]:
                     return
         manifest, addresses = self._local.manifest, self.addresses()
-        async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
+        async with open_rpc_client(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
             for name in (name for gid in gids for name in self._running(gid)):
                 nursery.start_soon(ask, rpc, name)
 
@@ -311,7 +311,7 @@ class ProcessCluster(Cluster):
         try:
             async with self._turn:
                 self._audit.relock()
-                fork_server().load(AUDIT_MODULE).close()  # or each restarted peer would import it
+                get_or_start_fork_server().load(AUDIT_MODULE).close()  # or each restarted peer would import it
                 yield
         except ProcessError as error:
             if any(trap.has_struck() for trap in waiting):
@@ -329,13 +329,13 @@ class ProcessCluster(Cluster):
     def _resume(self, name: str) -> None:
         self._local.resume(name)
 
-    def _cut(self, cuts: Cuts) -> None:
+    def _cut(self, cuts: NetworkFaults) -> None:
         self._write_fault_file(cuts, self._disk_faults)
 
     def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
         self._write_fault_file(self._cuts, faults)
 
-    def _write_fault_file(self, cuts: Cuts, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
+    def _write_fault_file(self, cuts: NetworkFaults, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
         if self._cut_file is None:
             raise WrongCall("these peers were not started for cuts: use shardkv_cluster(cuts=True) or shardkv_both")
         self._cut_file.write(cuts, disks, self.addresses(), silent)
@@ -350,7 +350,7 @@ class ProcessCluster(Cluster):
         return has_data(self.folder / name)
 
     def _wipe(self, name: str) -> None:
-        remove_unused_below(self.folder / name)
+        remove_unused_semaphores_below(self.folder / name)
         shutil.rmtree(self.folder / name)
 
     def _flip_bit(self, name: str, part: str, choose: RecordChooser) -> bool:
@@ -413,7 +413,7 @@ class ProcessCluster(Cluster):
         if exits is None:  # the other kinds cannot be told from the teardown any more, and the disks show the errors
             logged = (unexpected_exits(process, self._ended_by_test) for process in self._local.processes.values())
             exits = [end for end in chain.from_iterable(logged) if end.is_planned]
-        running = [folder.name for folder in self.folder.glob(f"{PEER_PREFIX}*") if folder.name not in down]
+        running = [folder.name for folder in self.folder.glob(f"{PEER_NAME_PREFIX}*") if folder.name not in down]
         running = [name for name in running if parse_peer_name(name)]
         record = ScenarioRecord(self._end_ms or now_ms(), self._ready_ms, sorted(running), run="real processes")
         return add_calls_and_exits_to_record(record, self._faults, exits, self._audit.results())
@@ -468,12 +468,12 @@ class ProcessCluster(Cluster):
             else:
                 with self._local.locked():  # which creates the directory, or refuses one with other data
                     self._audit.open()
-            fork_server().load(AUDIT_MODULE).close()  # or each peer would import it
+            get_or_start_fork_server().load(AUDIT_MODULE).close()  # or each peer would import it
             if self._allows_cuts:
                 with self._local.locked():
                     self._local.prepare(self.layout)
-                self._cut_file = CutFile(self.folder)
-                self._cut(Cuts())
+                self._cut_file = FaultFileWriter(self.folder)
+                self._cut(NetworkFaults())
             await self.up(self.layout)
             self._ready_ms = self._ready_ms or now_ms()
         except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
@@ -492,15 +492,15 @@ class ProcessCluster(Cluster):
             self._audit.close()
             if self._cut_file is not None:
                 self._cut_file.close()
-                self._cut_file, self._cuts, self._disk_faults = None, Cuts(), {}
-            for database in self.folder.glob(f"{PEER_PREFIX}*/*/"):
+                self._cut_file, self._cuts, self._disk_faults = None, NetworkFaults(), {}
+            for database in self.folder.glob(f"{PEER_NAME_PREFIX}*/*/"):
                 release_reserve(database)
         if left:
             raise ProcessError(f"still there {KILL_TIMEOUT_S:.0f} s after kill -9: {', '.join(sorted(left))}")
 
     def _kill_processes(self) -> set[str]:
         """Kill the peers, including those that a command has added. Return the names of any that are left."""
-        in_folder = peers_in(self.folder) if self._owns_folder else []
+        in_folder = find_peer_processes(self.folder) if self._owns_folder else []
         left = kill_peers([*self._local.processes.values(), *in_folder])
         if self._watchdog is not None:
             self._watchdog.dismiss()
@@ -508,13 +508,13 @@ class ProcessCluster(Cluster):
         return left
 
 
-def _parse_progress(status: PeerStatus) -> Progress:
+def _parse_progress(status: PeerStatus) -> PeerProgress:
     voters = tuple(peer_name(status["gid"], peer) for peer, votes, *_ in status.get("members", ()) if votes)
     indexes = status["commit"], status["flushed"][1], status["last"][1]
     recovering, voters = status["mode"] == "recovering", voters or (status["name"],)
     short = ([status["peer"]] if status["no_space"] else []) + status.get("short_followers", [])
     no_space = tuple(peer_name(status["gid"], peer) for peer in short)
-    return Progress(
+    return PeerProgress(
         status["role"],
         status["term"],
         *indexes,

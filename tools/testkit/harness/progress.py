@@ -10,7 +10,7 @@ from shardkv.tools.inspect.cluster.reader_client import Unreadable
 from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
 
 
-class Progress(NamedTuple):
+class PeerProgress(NamedTuple):
     """The Raft role, the term and the log positions of one peer at one moment.
 
     `commit` is the index of the last committed entry, `snapshot` that of the last entry whose effect is in the stored
@@ -35,7 +35,7 @@ class Progress(NamedTuple):
         return f"{role}, term {self.term}, commit {self.commit}, snapshot {self.snapshot}, last {self.last}"
 
 
-def leader_with_quorum(group: Mapping[str, Progress], reaches: Callable[[str, str], bool]) -> str | None:
+def leader_with_quorum(group: Mapping[str, PeerProgress], reaches: Callable[[str, str], bool]) -> str | None:
     """Return the name of the leader that can reach a majority of voters in its own term, or None if there is none.
 
     `group` has the Raft role, term and known voters of each of the group's running peers, by name. `reaches(a, b)`
@@ -59,4 +59,4 @@ def format_stored_progress(state: str, directory: Path) -> str:
         head = read_peer_summary(directory)
     except Unreadable as error:
         return f"{state}, and its disk cannot be read: {error.why}"
-    return str(Progress(state, head.term, head.durable_commit, head.applied.index, head.last.index))
+    return str(PeerProgress(state, head.term, head.durable_commit, head.applied.index, head.last.index))

@@ -10,7 +10,7 @@ import trio
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.testkit.harness.kept_connections import connections_to
+from shardkv.tools.testkit.harness.kept_connections import shared_or_new_rpc_client
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 
@@ -82,5 +82,5 @@ async def open_compact_function(cluster: LocalCluster) -> AsyncIterator[CompactF
             raise ClusterError(f"{name} refuses to write a snapshot: {reply[-1]}")
         return reply[1], reply[2]
 
-    async with connections_to(cluster.manifest) as rpc:
+    async with shared_or_new_rpc_client(cluster.manifest) as rpc:
         yield compact

@@ -1,8 +1,8 @@
 """Histories: records of the operations that clients sent, with their times and results.
 
 `docs/reference/history-format.md` describes the file format of `shardkv check`: one JSON object per line.
-`OPERATION_FIELDS` and `KV_OPERATION_FIELDS` are its fields. `shardkv.tools.testkit.history.history_file` reads a whole
-file, in this format or in Jepsen's.
+`NON_KV_OPERATION_FIELDS` and `KV_OPERATION_FIELDS` are its fields. `shardkv.tools.testkit.history.history_file` reads a
+whole file, in this format or in Jepsen's.
 
 The rules of keys with versions: a missing key has version 0. The first put gives it any version that is greater than
 all that the key ever had, and each further put adds 1.
@@ -218,11 +218,11 @@ class History:
 
 # --- the file format ------------------------------------------------------------------------------------------------
 
-OPERATION_FIELDS = frozenset(
+NON_KV_OPERATION_FIELDS = frozenset(
     ("client", "op", "key", "key_hex", "value", "start", "end", "result", "happened", "answer")
 )
 """The JSON fields that a history file allows for an operation other than get, put and delete."""
-KV_OPERATION_FIELDS = (OPERATION_FIELDS | {"value_hex", "version", "now"}) - {"answer"}
+KV_OPERATION_FIELDS = (NON_KV_OPERATION_FIELDS | {"value_hex", "version", "now"}) - {"answer"}
 """The JSON fields that a history file allows for a get, put or delete."""
 MAX_NESTING_DEPTH = 100
 """How deeply lists and maps may be nested."""
@@ -240,7 +240,7 @@ def _reject_duplicate_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 STRICT_JSON_DECODER = json.JSONDecoder(object_pairs_hook=_reject_duplicate_fields)
 
 
-def check_depth(value: Any) -> None:
+def check_nesting_depth(value: Any) -> None:
     """Raise `BadHistory` if the decoded JSON `value` is nested more than `MAX_NESTING_DEPTH` levels deep."""
     inner = [value]
     for _ in range(MAX_NESTING_DEPTH + 1):
@@ -308,7 +308,7 @@ def parse_op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     Raises `ValueError` if it is invalid, or if it has a field that the checker would silently ignore.
     """
     kind = check_operation_name(row.get("op"), ops)
-    unknown = sorted(set(row) - (KV_OPERATION_FIELDS if kind in KV_OP_NAMES else OPERATION_FIELDS))
+    unknown = sorted(set(row) - (KV_OPERATION_FIELDS if kind in KV_OP_NAMES else NON_KV_OPERATION_FIELDS))
     if unknown:
         raise BadHistory(f"unknown field {unknown[0]!r}")
     start = _parse_time(row, "start")
@@ -343,7 +343,16 @@ def parse_op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     if kind == "get" and result in ("mismatch", "maybe") and end != FOREVER:
         raise BadHistory(f"the result of a get is not {result!r}")
     return Op(
-        client, kind, key, value, _parse_count(row, "version"), start, end, result, _parse_count(row, "now"), happened
+        client,
+        kind,
+        key,
+        value,
+        _parse_non_negative_int(row, "version"),
+        start,
+        end,
+        result,
+        _parse_non_negative_int(row, "now"),
+        happened,
     )
 
 
@@ -397,7 +406,7 @@ def _parse_time(row: dict[str, Any], name: str) -> float:
     return float(found)
 
 
-def _parse_count(row: dict[str, Any], name: str) -> int | None:
+def _parse_non_negative_int(row: dict[str, Any], name: str) -> int | None:
     found = row.get(name)
     if found is None:
         return None

@@ -18,7 +18,7 @@ from shardkv.tools.testkit.history.history import (
     TOO_DEEP_MESSAGE,
     BadHistory,
     Op,
-    check_depth,
+    check_nesting_depth,
     format_value,
     parse_op,
 )
@@ -33,7 +33,7 @@ TOO_LARGE_MESSAGE = "a history has at most 1 GiB: divide it by keys"
 JSON_START_PATTERN = re.compile(r'\s*(\[\s*)?\{\s*"')
 EDN_START_PATTERN = re.compile(r"\s*([;#^(]|\[\s*[\]{#;^]|\{\s*[^\s\"}])")
 JEPSEN_TABLE_PATTERN = re.compile(r".*\s:(invoke|ok|fail|info)\s+:")
-SEPARATOR_PATTERN = re.compile(r"[\s,]*")
+JSON_VALUE_SEPARATOR_PATTERN = re.compile(r"[\s,]*")
 
 
 class ParsedHistory(NamedTuple):
@@ -87,7 +87,7 @@ def parse_history(text: str, model: Model, *, by_key: bool = False) -> ParsedHis
         if JEPSEN_TABLE_PATTERN.match(text[:200]):
             raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
     # Text of no known format also comes here, and gets the error of the JSON decoder.
-    rows = list(_json_rows(text))
+    rows = list(_parse_json_objects(text))
     first_row = rows[0][1] if rows else {}
     # Jepsen calls the operation "f". A row with "op" is ours, and a "type" in it is reported as an unknown field.
     is_jepsen_event = "type" in first_row and "op" not in first_row
@@ -122,31 +122,31 @@ def _from_jepsen(events: EventConverter, model: Model) -> ParsedHistory:
     notes = _notes_on_unchecked_details(events.ops, model)
     if events.left_out:
         notes.append(
-            f"not checked: the events of {_format_names(events.left_out)}, which are no operations of this model"
+            f"not checked: the events of {_format_first_names(events.left_out)}, which are no operations of this model"
         )
     if events.unused:
-        notes.append(f"fields that were not looked at: {_format_names(events.unused)}")
+        notes.append(f"fields that were not looked at: {_format_first_names(events.unused)}")
     return ParsedHistory(events.ops, notes)
 
 
-def _format_names(names: set[str]) -> str:
+def _format_first_names(names: set[str]) -> str:
     return ", ".join(f"{format_value(name):.40}" for name in sorted(names)[:10]) + (
         " and more" if len(names) > 10 else ""
     )
 
 
-def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
+def _parse_json_objects(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield `(location, object)` for each JSON object in `text`, where the location is a phrase such as "line 3".
 
     An object may take one line or several, or be an item of an array.
     """
     end = counted_until = 0
     line = 1
-    # `SEPARATOR_PATTERN` always matches, if only the empty text. Its test is for the type checker.
-    while (space := SEPARATOR_PATTERN.match(text, end)) and (begin := space.end()) < len(text):
+    # `JSON_VALUE_SEPARATOR_PATTERN` always matches, if only the empty text. Its test is for the type checker.
+    while (space := JSON_VALUE_SEPARATOR_PATTERN.match(text, end)) and (begin := space.end()) < len(text):
         line += text.count("\n", counted_until, begin)
         counted_until = begin
-        value, end = _json_value(text, begin, line)
+        value, end = _decode_json_value_at(text, begin, line)
         is_array = isinstance(value, list)
         for number, row in enumerate(value if is_array else (value,), 1):
             where = f"item {number} of the array at line {line}" if is_array else f"line {line}"
@@ -155,14 +155,14 @@ def _json_rows(text: str) -> Iterator[tuple[str, dict[str, Any]]]:
             yield where, row
 
 
-def _json_value(text: str, begin: int, line: int) -> tuple[Any, int]:
+def _decode_json_value_at(text: str, begin: int, line: int) -> tuple[Any, int]:
     """Decode the value at offset `begin`, which is on `line`, and return it with its end. Raises `BadHistory`."""
     try:
         value, end = STRICT_JSON_DECODER.raw_decode(text, begin)
         # Counting brackets is cheaper than walking through each value.
         may_be_too_deep = text.count("[", begin, end) + text.count("{", begin, end) > MAX_NESTING_DEPTH
         if may_be_too_deep:
-            check_depth(value)
+            check_nesting_depth(value)
     except json.JSONDecodeError as error:
         # If a line of JSON Lines is cut off, the decoder may notice only on the next one. So its line is used only
         # for an array or a pretty-printed object.
@@ -170,7 +170,7 @@ def _json_value(text: str, begin: int, line: int) -> tuple[Any, int]:
         raise BadHistory(f"line {error.lineno if may_span_lines else line}: no JSON: {error.msg}") from error
     except RecursionError as error:
         raise BadHistory(f"line {line}: {TOO_DEEP_MESSAGE}") from error
-    # Such as the `BadHistory` of `STRICT_JSON_DECODER` and `check_depth`, which names no line.
+    # Such as the `BadHistory` of `STRICT_JSON_DECODER` and `check_nesting_depth`, which names no line.
     except ValueError as error:
         raise BadHistory(f"line {line}: {error}") from error
     return value, end

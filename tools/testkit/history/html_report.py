@@ -80,7 +80,7 @@ def render_history(history: Sequence[Op], verdict: Verdict, title: str = "histor
             cards.append(_violation_card(key, lanes, tab, is_chart=not number))
     word = VERDICT_TEMPLATES[verdict.verdict].format(verdict.rule)
     stuck = (op for key in verdict.failed if key.verdict == "illegal" for op in key.stuck)
-    top = next((f"No order explains {shortened(str(op))}" for op in stuck), f"The history is {word}.")
+    top = next((f"No order explains {shorten_middle(str(op))}" for op in stuck), f"The history is {word}.")
     is_bad = verdict.verdict != "ok"
     return Page(title, blocks, text, word, is_bad, findings, subject="History:", headline=top, incidents=cards).html()
 
@@ -88,7 +88,7 @@ def render_history(history: Sequence[Op], verdict: Verdict, title: str = "histor
 def _violation_card(key: KeyVerdict, lanes: Lanes, tab: str, *, is_chart: bool) -> Card:
     wrong = [span for lane in lanes.lanes for span in lane.spans if span.kind in ("wrong", "conflict")]
     within = (min(span.begin for span in wrong), max(span.until for span in wrong)) if wrong and is_chart else None
-    details = [("Why", shortened(line)) for line in (format_headline(key), *format_reasons(key))]
+    details = [("Why", shorten_middle(line)) for line in (format_headline(key), *format_reasons(key))]
     return Card(lanes.title, format_headline(key), tone="bad", within=within, tab=tab, details=details)
 
 
@@ -109,7 +109,7 @@ def _wrong_operations_table(key: KeyVerdict) -> Iterator[Grid]:
         key=lambda op: (op.start, op.client),
     ):
         why = "no order explains this answer" if op in key.stuck else "it is in the smallest part that is wrong"
-        grid.add(shortened(str(op)), why, bad=op in key.stuck)
+        grid.add(shorten_middle(str(op)), why, bad=op in key.stuck)
     if key.verdict == "illegal" and grid.rows:
         yield grid
 
@@ -127,7 +127,7 @@ def operation_span(op: Op, end: float, wrong: str = "", number: int | None = Non
     label = f"wrong: {_operation_label(op)}" if wrong == "wrong" else _operation_label(op)
     if number is not None:
         text, label = f"{text}, number {number}", f"{number}. {label}"
-    return Span(kind, op.start, end if op.end == FOREVER else op.end, shortened(text), shortened(label))
+    return Span(kind, op.start, end if op.end == FOREVER else op.end, shorten_middle(text), shorten_middle(label))
 
 
 def timeline_for_key(history: Sequence[Op], key: KeyVerdict) -> Lanes:
@@ -152,7 +152,7 @@ def timeline_for_key(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     lanes.extend(_client_lanes(shown, key, end))
     subject = f"Key {format_value(key.key)}" if key.key else "All operations"
     title = f"{subject}: {VERDICT_TEMPLATES[key.verdict].format(key.model._rule)}"
-    return Lanes(title, lanes, ALL_SPAN_KINDS, Axis(begin, end, unit="s"), _caption(key, len(shown), len(ops)))
+    return Lanes(title, lanes, ALL_SPAN_KINDS, Axis(begin, end, unit="s"), _timeline_caption(key, len(shown), len(ops)))
 
 
 def _client_lanes(shown: Sequence[Op], key: KeyVerdict, end: float) -> Iterator[Lane]:
@@ -166,7 +166,7 @@ def _client_lanes(shown: Sequence[Op], key: KeyVerdict, end: float) -> Iterator[
         yield Lane(client, spans, apart=True)
 
 
-def _caption(key: KeyVerdict, shown: int, total: int) -> str:
+def _timeline_caption(key: KeyVerdict, shown: int, total: int) -> str:
     if key.why:
         text = f"{key.why[0]}: " + "; ".join(key.why[1:]) + "."
     else:
@@ -194,10 +194,10 @@ def _value_spans(key: KeyVerdict, end: float) -> Iterator[Span]:
 
 
 def _value_span(text: str, since: float, until: float) -> Span:
-    return Span("state", since, until, shortened(f"is {text}"), shortened(text.partition(", version")[0]))
+    return Span("state", since, until, shorten_middle(f"is {text}"), shorten_middle(text.partition(", version")[0]))
 
 
-def shortened(text: str) -> str:
+def shorten_middle(text: str) -> str:
     """Cut out the middle of a long text. Otherwise a page with many large values has tens of megabytes."""
     return (
         text if len(text) <= MAX_TEXT_LENGTH else f"{text[: MAX_TEXT_LENGTH // 2]} ... {text[-MAX_TEXT_LENGTH // 3 :]}"

@@ -240,7 +240,7 @@ class SetModel(Model):
             if op.op == "read" and op.result == "ok" and op.answer is not NOT_TOLD:
                 # The answer null stands for the empty set.
                 encoded = replace(op, answer=self._to_bitmask(op.answer or ()))
-                first_seen |= dict.fromkeys(_set_bit_indexes(encoded.answer & ~seen), op.end)
+                first_seen |= dict.fromkeys(_indexes_of_one_bits(encoded.answer & ~seen), op.end)
                 seen |= encoded.answer
             elif op.op == "read" and op.happened and op.answer is not NOT_TOLD:
                 # The servers' logs tell what this read found, but not when, so it sets no time in `first_seen`.
@@ -249,11 +249,11 @@ class SetModel(Model):
         return pairs, first_seen
 
     def _format_state(self, state: int) -> str:
-        there = set(_set_bit_indexes(state))
+        there = set(_indexes_of_one_bits(state))
         return format_value(frozenset(member for member, number in self._bits.items() if number in there))
 
 
-def _set_bit_indexes(bits: int) -> Iterator[int]:
+def _indexes_of_one_bits(bits: int) -> Iterator[int]:
     """Yield the numbers of the bits that are 1."""
     for index, byte in enumerate(bits.to_bytes(bits.bit_length() // 8 + 1, "little")):
         for number in range(8) if byte else ():
@@ -298,7 +298,7 @@ class QueueModel(Model):
             return super()._classify_ops(ops)  # the rules below take the answer null for an empty queue
         # Initial values count too: an enqueue of the same value is then not its only source.
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
-        # `_sort_out_uncertain_enqueues` sorts those out. One that `happened` according to the servers' logs is known.
+        # `_classify_uncertain_enqueues` sorts those out. One that `happened` according to the servers' logs is known.
         without_unknown_enqueues = [op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened]
         plain = super()._classify_ops(without_unknown_enqueues)
         # A refused dequeue is known too, but has removed nothing.
@@ -306,7 +306,7 @@ class QueueModel(Model):
         # A dequeue can be matched with its enqueue only if the value is unique.
         removed_by = {op.answer: op for op in dequeues if added[op.answer] == 1}
         intervals, known = _split_certain_enqueues(plain, added, removed_by)
-        proven_stays, unknown = _sort_out_uncertain_enqueues(ops, added, removed_by)
+        proven_stays, unknown = _classify_uncertain_enqueues(ops, added, removed_by)
         intervals += proven_stays
         possible = _make_dequeue_feasibility_test(intervals, added, removed_by)
         for op, recorded, _ in plain.known:
@@ -366,7 +366,7 @@ def _split_certain_enqueues(
     return intervals, others
 
 
-def _sort_out_uncertain_enqueues(
+def _classify_uncertain_enqueues(
     ops: Sequence[Op], added: Counter[Any], removed_by: Mapping[Any, Op]
 ) -> tuple[list[QueuedInterval], list[list[Op]]]:
     """Sort out the enqueues whose outcome is unknown.

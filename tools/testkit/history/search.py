@@ -437,10 +437,10 @@ class Search:
             # The first of the rules above. A read that reveals something, such as a version, does change the state.
             elif self.silent[index] and (after is state or after == state):
                 return SearchFrame(
-                    node, [(recorded, (*_mark_done(low, bits, index), counts, state))], until, False, True
+                    node, [(recorded, (*_done_set_with(low, bits, index), counts, state))], until, False, True
                 )
             else:
-                options.append((recorded, (*_mark_done(low, bits, index), counts, after)))
+                options.append((recorded, (*_done_set_with(low, bits, index), counts, after)))
         return SearchFrame(node, options, until, blocked, not self.classes)
 
     def next_unknown_ops(self, frame: SearchFrame) -> list[tuple[Op, SearchNode]]:
@@ -510,7 +510,7 @@ def with_class_count_incremented(counts: tuple[int, ...], number: int) -> tuple[
     return (*counts[:number], counts[number] + 1, *counts[number + 1 :])
 
 
-def _mark_done(low: int, bits: int, index: int) -> tuple[int, int]:
+def _done_set_with(low: int, bits: int, index: int) -> tuple[int, int]:
     bits |= 1 << (index - low)
     while bits & 1:
         bits >>= 1
@@ -589,11 +589,11 @@ class ConflictMinimizer:
             there = {NOT_TOLD, *kept}
             return [op for op in self.ops if parts[op] in there]
 
-        # See `Model._partition_value`. The history is known to be wrong, but `minimize_failing` is of use only if a try
-        # has the steps to show it.
+        # See `Model._partition_value`. The history is known to be wrong, but `minimal_failing_sublist` is of use only
+        # if a try has the steps to show it.
         if not values or IMPOSSIBLE in values or not self._is_unexplainable(self.model, [], self.ops):
             return ()
-        kept = minimize_failing(values, lambda kept: self._is_unexplainable(self.model, [], only(kept)))
+        kept = minimal_failing_sublist(values, lambda kept: self._is_unexplainable(self.model, [], only(kept)))
         # An unknown operation has no answer that could contradict another.
         return tuple(op for op in only(kept) if op.result != "maybe" or op.happened)
 
@@ -614,7 +614,7 @@ class ConflictMinimizer:
             taken_back = [op for op_id, op in weaker.items() if op_id not in kept_ids and op is not None]
             return self._is_unexplainable(model, weak + taken_back, kept)
 
-        return tuple(minimize_failing(facts, is_wrong))
+        return tuple(minimal_failing_sublist(facts, is_wrong))
 
     def _without_answer(self, op: Op) -> Op | None:
         """Return `op` with its answer discarded and its outcome unknown, or None if it cannot have had an effect."""
@@ -636,7 +636,7 @@ class ConflictMinimizer:
         return found.verdict == "illegal"
 
 
-def minimize_failing(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
+def minimal_failing_sublist(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
     """Return a minimal sublist of `items` for which `is_wrong` is still true. Large chunks are removed first, then
     single items."""
     part = (len(items) + 1) // 2

@@ -78,10 +78,10 @@ class MirroringWatcher:
         if change.reset:
             self.resets += 1
             if self._from_the_start:
-                self._before_reset = self._before_reset or _change_numbers(self.position)
+                self._before_reset = self._before_reset or _parse_change_numbers(self.position)
         self._apply(change)
         self.position = self._watch.position
-        if self._before_reset and (now := _change_numbers(self.position)):
+        if self._before_reset and (now := _parse_change_numbers(self.position)):
             before, self._before_reset = self._before_reset, {}
             cancelled = not all(is_without_counter_jump(before[shard], now[shard]) for shard in now)
             require(cancelled, f"a watch was reset between {before} and {now}, though no move was cancelled")
@@ -113,7 +113,7 @@ class MirroringWatcher:
                 await trio.sleep(rng.uniform(0, 3))
 
 
-def _change_numbers(position: str) -> dict[int, int]:
+def _parse_change_numbers(position: str) -> dict[int, int]:
     """Parse a watch's `position` into each shard's change number. Return {} while the watch is still loading the
     current state."""
     numbers = {int(shard): int(number) for shard, number in (item.split(":") for item in position.split(",") if item)}

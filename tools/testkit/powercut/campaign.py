@@ -123,7 +123,7 @@ class CheckerPool:
             raise self.failed
 
 
-def scratch_folder() -> str | None:
+def ram_temp_folder_or_none() -> str | None:
     """Return "/dev/shm" if it is writable, or else None for the default temporary folder.
 
     Crash states are written there because the fsyncs of a recovery cost nothing in memory.
@@ -138,7 +138,7 @@ def open_checker_pool(make_check: Callable[[], StateChecker], name: str, jobs: i
 
     Each state is written to a temporary folder called `name`, which is the name of the recorded directory.
     """
-    with tempfile.TemporaryDirectory(prefix="powercut-", dir=scratch_folder()) as folder:
+    with tempfile.TemporaryDirectory(prefix="powercut-", dir=ram_temp_folder_or_none()) as folder:
         pool = CheckerPool(make_check, Path(folder), name, jobs)
         try:
             yield pool

@@ -79,7 +79,7 @@ class ExternalCommandChecker:
                 text=True,
                 errors="replace",
                 timeout=CHECK_TIMEOUT_S,
-                env=_environment(root),
+                env=_command_environment(root),
             )
         except subprocess.TimeoutExpired:
             return [f"the check took longer than {CHECK_TIMEOUT_S:.0f} s"]
@@ -101,10 +101,10 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
     program, check, folder = _resolve_command(program), _resolve_command(check), Path.cwd()
     with tempfile.TemporaryDirectory(prefix="powercut-") as working:
         root = Path(working).resolve() / (folder.name or "files")
-        _copy(folder, root)
+        _copy_folder(folder, root)
         before = Tree.read(root)
         trace = root.parent / "trace"
-        record(trace, program, cwd=root, env=_environment(root))
+        record(trace, program, cwd=root, env=_command_environment(root))
         recording = read_recording(trace, root, before=before)
         if not any(
             isinstance(step.action, Write | Resize | NameChanges) for step in recording.steps[recording.before :]
@@ -125,7 +125,9 @@ def record_program(program: Sequence[str], check: Sequence[str], seed: int) -> R
 
 def skipped_folders(folder: Path) -> list[str]:
     """Return the hidden folders and virtual environments that a copy of `folder` lacks, as relative paths."""
-    paths = (Path(place, name) for place, left_out, _ in _walk(folder) for name in left_out - {"__pycache__"})
+    paths = (
+        Path(place, name) for place, left_out, _ in _walk_copied_folders(folder) for name in left_out - {"__pycache__"}
+    )
     return sorted(str(path.relative_to(folder)) for path in paths)
 
 
@@ -189,14 +191,14 @@ def _resolve_command(command: Sequence[str]) -> list[str]:
     return [str(Path(place).absolute()), *command[1:]]
 
 
-def _environment(root: Path) -> dict[str, str]:
+def _command_environment(root: Path) -> dict[str, str]:
     """Return the environment for a command that runs in `root`. It turns off Python's output buffering and bytecode
     files."""
     return {**os.environ, "PWD": str(root.absolute()), "PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": "1"}
 
 
-def _copy(folder: Path, root: Path) -> None:
-    size = sum(path.stat().st_size for path in _files(folder))
+def _copy_folder(folder: Path, root: Path) -> None:
+    size = sum(path.stat().st_size for path in _files_to_copy(folder))
     if size > MAX_FOLDER_BYTES:
         raise BadTrace(
             f"{folder} has {size >> 20} MiB of files, and all are copied for each state: run this in a folder with at most "
@@ -216,7 +218,7 @@ def _copy(folder: Path, root: Path) -> None:
     shutil.copytree(folder, root, symlinks=True, ignore=_folder_names_not_to_copy, copy_function=copy)
 
 
-def _walk(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
+def _walk_copied_folders(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
     """Walk `folder` without its tool folders. Yield each directory, the names of its skipped subfolders, and its file
     names."""
     for place, folders, names in os.walk(folder):
@@ -225,8 +227,8 @@ def _walk(folder: Path) -> Iterator[tuple[str, set[str], list[str]]]:
         yield place, left_out, names
 
 
-def _files(folder: Path) -> Iterator[Path]:
-    for place, _, names in _walk(folder):
+def _files_to_copy(folder: Path) -> Iterator[Path]:
+    for place, _, names in _walk_copied_folders(folder):
         yield from (path for name in names if (path := Path(place, name)).is_file())
 
 

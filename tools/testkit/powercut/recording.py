@@ -146,7 +146,7 @@ def parse_syscalls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tu
 MMAPPED_FILE_SUFFIXES = ("lock.mdb", "-shm")
 """The name suffixes of the files that LMDB and SQLite write through a memory map, and recreate after a crash."""
 
-_STANDARD_OUTPUT = 1
+_STDOUT_FD = 1
 _PROC_FD_PATH_PATTERN = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
 _READ_SYSCALLS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
 
@@ -211,7 +211,7 @@ def parse_recording(
     """Parse `lines` of strace output into a `Recording`. The other arguments are those of `read_recording`."""
     first = _Process(str(Path.cwd() if before is None else root))
     if marks is None:
-        first.files[_STANDARD_OUTPUT] = _OpenFile(marks=True)
+        first.files[_STDOUT_FD] = _OpenFile(marks=True)
     builder = _RecordingBuilder(str(root), None if marks is None else str(marks), first)
     builder.start(before or Tree({}))
     there = len(builder.steps)
@@ -266,14 +266,14 @@ class _Process:
         self.close_on_exec.discard(descriptor)
 
 
-def _write_flags(call: Syscall) -> set[str]:
+def _pwritev2_flags(call: Syscall) -> set[str]:
     """Return the names of the flags of a `pwritev2` call, as strace has printed them; other calls have none. An older
     strace has no name for RWF_NOAPPEND, and prints 0x20."""
     return set(re.findall(r"\w+", call.arguments.rpartition(", ")[2])) if call.name == "pwritev2" else set()
 
 
 def _is_append_write(opened: _OpenFile, call: Syscall) -> bool:
-    flags = _write_flags(call)
+    flags = _pwritev2_flags(call)
     return "RWF_APPEND" in flags or (opened.append and not flags & {"RWF_NOAPPEND", "0x20"})
 
 
@@ -287,7 +287,7 @@ def _affected_node(action: Action) -> int | None:
     return None
 
 
-def _device(path: str) -> int | None:
+def _device_number(path: str) -> int | None:
     """Return the device number of the file system that holds `path`. If the path is gone, use its nearest existing
     parent. Return None for a relative path."""
     for place in (Path(path), *Path(path).parents) if path.startswith("/") else ():
@@ -732,7 +732,7 @@ class _RecordingBuilder:
         assert opened.node is not None
         if data:
             self._sizes[opened.node] = max(self._sizes[opened.node], at + len(data))
-        is_synced = opened.synced or bool(call and {"RWF_DSYNC", "RWF_SYNC"} & _write_flags(call))
+        is_synced = opened.synced or bool(call and {"RWF_DSYNC", "RWF_SYNC"} & _pwritev2_flags(call))
         return [Write(opened.node, at, data, is_synced)]
 
     def _on_ftruncate(self, call: Syscall) -> list[Action]:
@@ -785,7 +785,7 @@ class _RecordingBuilder:
 
     def _on_syncfs(self, call: Syscall) -> list[Action]:
         opened = self._process.files.get(call.descriptor(), _OpenFile())
-        is_ours = opened.node is not None or _device(opened.path) == _device(self._root)
+        is_ours = opened.node is not None or _device_number(opened.path) == _device_number(self._root)
         return self._on_sync(call) if is_ours else []
 
     def _on_splice(self, call: Syscall) -> None:

@@ -27,7 +27,7 @@ from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
 from shardkv.tools.testkit.harness.fault_log import FaultLog, now_ms
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
-from shardkv.tools.testkit.harness.progress import Progress, format_stored_progress
+from shardkv.tools.testkit.harness.progress import PeerProgress, format_stored_progress
 from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record, format_bug_exit
 from shardkv.tools.testkit.harness.timeline import format_test_timeline
 
@@ -52,7 +52,7 @@ class ClusterFactory:
         self._faults = FaultLog(strict=True)
         self._cluster: Cluster | None = None
         self._down: dict[str, str] = {}
-        self._peers: dict[str, Progress | str] = {}
+        self._peers: dict[str, PeerProgress | str] = {}
         """Each peer's progress at the end of the `async with` block. For a peer that did not answer, only its state,
         such as "down"."""
         self._ready_ms = 0

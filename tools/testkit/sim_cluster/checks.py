@@ -9,7 +9,7 @@ import trio
 
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.invariants import GroupHistoryChecker, check
+from shardkv.raftlog.invariants import GroupHistoryChecker, check_core
 from shardkv.raftlog.machine import AppliedAt, StateMachine, decode_operations
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import EntryKind, LogId
@@ -76,7 +76,7 @@ def _check_group(group: SimGroup, rows: bool) -> None:
     watch, cores = group._world._watch, [peer.node.core for peer in group.peers.values()]
     witness = GroupHistoryChecker() if watch is None else watch.groups.setdefault(group._gid, GroupHistoryChecker())
     for core in cores:
-        check(core)
+        check_core(core)
         witness.observe(core)
     witness.check_logs(cores)
     states = sorted(

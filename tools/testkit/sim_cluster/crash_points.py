@@ -17,15 +17,15 @@ from shardkv.tools.testkit.world.base.tasks import is_running_under
 
 
 @contextmanager
-def watching_points(group: SimGroup, seen: Callable[[int, str], None]) -> Iterator[None]:
+def watch_named_points(group: SimGroup, seen: Callable[[int, str], None]) -> Iterator[None]:
     """While the block runs, call `seen(peer, point)` whenever a peer of `group` reaches a named point. `seen` may
     `kill` peers."""
-    with watching_all_points(lambda: [group], lambda _, peer, point: seen(peer, point)):
+    with watch_named_points_of_groups(lambda: [group], lambda _, peer, point: seen(peer, point)):
         yield
 
 
 @contextmanager
-def watching_all_points(
+def watch_named_points_of_groups(
     groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup, int, str], None]
 ) -> Iterator[None]:
     """While the block runs, call `seen(group, peer, point)` whenever a peer reaches a named point. `groups` is called
@@ -83,7 +83,7 @@ def kill_all(group: SimGroup, peers: Iterable[int], why: str) -> None:
 class SimCrashTrap:
     """A trap that kills `peer` when it reaches `point` for the `occurrence`-th time since its last start.
 
-    See `shardkv.tools.testkit.harness.crash_points.CrashTrap`. Pass `on_point_reached` to `watching_points`.
+    See `shardkv.tools.testkit.harness.crash_points.CrashTrap`. Pass `on_point_reached` to `watch_named_points`.
     """
 
     def __init__(self, group: SimGroup, peer: int, point: str, occurrence: int) -> None:

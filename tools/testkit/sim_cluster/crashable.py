@@ -19,11 +19,11 @@ from shardkv.places import parse_peer_name
 from shardkv.raftlog.types import VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryEngine
-from shardkv.tools.cluster.cut_file import Cuts, DiskFaults
+from shardkv.tools.cluster.cut_file import DiskFaults, NetworkFaults
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import GRACEFUL_SHUTDOWN_TIMEOUT_S
 from shardkv.tools.inspect.api import DiskError, Disks, Peer
-from shardkv.tools.testkit.harness.cluster import Cluster, State, removed_peer_error
+from shardkv.tools.testkit.harness.cluster import Cluster, PeerRunState, removed_peer_error
 from shardkv.tools.testkit.harness.crash_points import (
     DOWN_REASON_KILLED,
     DOWN_REASON_POWER_CUT,
@@ -31,14 +31,14 @@ from shardkv.tools.testkit.harness.crash_points import (
     CrashTrap,
 )
 from shardkv.tools.testkit.harness.damage import RecordChooser
-from shardkv.tools.testkit.harness.progress import Progress
+from shardkv.tools.testkit.harness.progress import PeerProgress
 from shardkv.tools.testkit.harness.snapshots import CompactFunction, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
-from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, kill, watching_points
+from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, kill, watch_named_points
 from shardkv.tools.testkit.sim_cluster.directories import (
     DiskCopies,
     cluster_id,
-    open_copies,
+    open_disk_copies,
     write_directories_or_disk_error,
 )
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -88,13 +88,13 @@ class SimClusterFaultsBase(Cluster):
         except trio.TooSlowError:
             raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s") from None
 
-    def _state(self, name: str) -> State:
+    def _state(self, name: str) -> PeerRunState:
         group, peer = self._find(name)
         if peer not in group.peers:
             return "down"
         return "paused" if group.peers[peer].host.paused else "running"
 
-    async def _progress(self, names: Sequence[str]) -> dict[str, Progress]:
+    async def _progress(self, names: Sequence[str]) -> dict[str, PeerProgress]:
         found = {}
         for name in names:
             group, peer = self._find(name)
@@ -105,7 +105,7 @@ class SimClusterFaultsBase(Cluster):
                 group.peers[peer].node
             )
             recovering, no_space = its.mode is VotingMode.RECOVERING, tuple(group.names.get(one, "") for one in short)
-            found[name] = Progress(
+            found[name] = PeerProgress(
                 its.role.name.lower(),
                 its.term,
                 *indexes,
@@ -177,7 +177,7 @@ class SimClusterFaultsBase(Cluster):
     def _resume(self, name: str) -> None:
         self._world.net.hosts[name].resume()
 
-    def _cut(self, cuts: Cuts) -> None:
+    def _cut(self, cuts: NetworkFaults) -> None:
         net, links = self._world.net, permutations([*self.addresses(), *self._removed_peers], 2)
         delays = {link: cuts.delay_s(*link) for link in links}
         net._blocked.mend(link for link in delays if self._cuts.delay_s(*link) == inf)
@@ -225,7 +225,7 @@ class SimClusterFaultsBase(Cluster):
     async def disks(self) -> Disks:
         """See `Cluster.disks`."""
         await trio.lowlevel.checkpoint()
-        return open_copies(self._all_disks(), lambda name: self._state(name) != "down")
+        return open_disk_copies(self._all_disks(), lambda name: self._state(name) != "down")
 
     async def _disk(self, name: str) -> Peer:
         group, peer = self._find(name)
@@ -272,7 +272,7 @@ class SimClusterFaultsBase(Cluster):
         if self._faults.strict and point.partition(".")[0] in ("shrink", "write"):
             raise WrongCall(f"simulated peers have no LMDB, so they never reach {point}: use shardkv_cluster")
         trap = SimCrashTrap(group, peer, point, occurrence)
-        with watching_points(group, trap.on_point_reached):
+        with watch_named_points(group, trap.on_point_reached):
             yield trap
 
     def _down(self) -> dict[str, str]:

@@ -156,7 +156,7 @@ def _format_group_toml(group: SimGroup) -> str:
     )
 
 
-def open_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
+def open_disk_copies(folder: Path, is_running: Callable[[str], bool]) -> Disks:
     """Open a `folder` that `DiskCopies.write` has written, as `shardkv.disks.open` does. `is_running` says whether a
     peer is up."""
     with unpatched():

@@ -7,7 +7,7 @@ core.
 from __future__ import annotations
 
 from shardkv.raftlog.invariants import InvariantBroken
-from shardkv.raftlog.journal_lines import Cause
+from shardkv.raftlog.journal_lines import ElectionCause
 from shardkv.raftlog.messages import AppendEntries, Envelope, Heartbeat, SnapshotChunk, TransferNow
 from shardkv.raftlog.state import CoreState, Leader
 
@@ -68,12 +68,12 @@ class ElectionCauseChecker:
         If nothing justifies the election, the returned text says so, and matches no valid cause.
         """
         if self._leader is None:
-            return Cause.START.value, None
+            return ElectionCause.START.value, None
         leader = self._leader[1] if self._leader[0] == term else None
         if handed_over:
-            return Cause.HAND_OVER.value, leader
+            return ElectionCause.HAND_OVER.value, leader
         if self._unreachable and leader is not None:
-            return Cause.DEAD_LEADER.value, leader
+            return ElectionCause.DEAD_LEADER.value, leader
         silence_s = self._state.now - self._heard_at
         timed_out = silence_s >= self._state.config.election_min_s - 1e-9
-        return Cause.TIMEOUT.value if timed_out else f"no timeout, only {silence_s:g} s of silence", leader
+        return ElectionCause.TIMEOUT.value if timed_out else f"no timeout, only {silence_s:g} s of silence", leader

@@ -70,7 +70,7 @@ from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
 from shardkv.tools.testkit.world import World
 from shardkv.wire.codes import Code
-from shardkv.wire.methods import METHODS, Dispatch, Methods
+from shardkv.wire.methods import METHODS, Dispatch, MethodTable
 from shardkv.wire.protocol import Method
 
 T = TypeVar("T")
@@ -148,7 +148,7 @@ class _RunningPeers(dict[int, SimPeer]):
         raise KeyError(f"{name} is down: {group._world._down.get(name, 'it was never started')}")
 
 
-def rpc_methods_for(gid: int) -> Methods:
+def rpc_methods_for(gid: int) -> MethodTable:
     """Return the RPC methods that group `gid` serves, which are the same as on real peers."""
     return CONTROLLERS_METHODS if gid == 0 else METHODS
 

@@ -10,11 +10,11 @@ from random import Random
 from typing import Any
 
 from shardkv.peer import cut_entries
-from shardkv.peer.disk import PeerDisk, PeerEngine, open_or_renew_state
+from shardkv.peer.disk import PeerDisk, PeerEngine, open_or_reset_state
 from shardkv.peer.hardware import Hardware, NodeStartedCallback, no_audit
 from shardkv.peer.open_databases import OpenDatabases
 from shardkv.peer.put_back import LogProgress
-from shardkv.peer.replica import Event
+from shardkv.peer.replica import PeerLogEvent
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
@@ -168,7 +168,7 @@ class SimHardware(Hardware):
         def renew() -> None:
             disks[name, "state"] = new_empty_state_database(machine)
 
-        return PeerDisk(log, *open_or_renew_state(log, directory, damage, opened, renew))
+        return PeerDisk(log, *open_or_reset_state(log, directory, damage, opened, renew))
 
     def _save_truncated_entries(self, entries: Sequence[Entry]) -> str:
         """Do in memory what `save_cut_entries` does."""
@@ -205,6 +205,6 @@ class SimHardware(Hardware):
         """See `Hardware`."""
         return Rsm(machine, state, sessions_max=self._sessions_max)
 
-    def die(self, name: str, on_event: Callable[[Event], None], error: BaseException) -> None:
+    def die(self, name: str, on_event: Callable[[PeerLogEvent], None], error: BaseException) -> None:
         """See `Hardware`. It returns, but nothing that the peer does afterwards reaches its disks or the network."""
         self._died(error)

@@ -19,7 +19,7 @@ from shardkv.raftlog.invariants import (
     GroupHistoryChecker,
     InvariantBroken,
     capture_core,
-    check,
+    check_core,
     check_effects,
     check_transition,
 )
@@ -35,7 +35,7 @@ from shardkv.raftlog.messages import (
     VoteReply,
 )
 from shardkv.raftlog.state import NO_EFFECTS, Effects, Follower, Leader
-from shardkv.raftlog.storage import CorruptLog, index_key, read_base, read_entries
+from shardkv.raftlog.storage import CorruptLog, index_key, read_entries, read_log_base
 from shardkv.raftlog.types import HardState, InitialState, LogId, Membership, PeerId, VotingMode
 from shardkv.store.engine import CorruptRecord
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -178,7 +178,7 @@ class MonitoredCore(RaftCore):
             self._reported_role = now
             self._watch.on_role(self._gid, self.state.me, *now)
         if self._watch.invariants:
-            check(self)
+            check_core(self)
             self._before = check_transition(self._before, self)
             self._witness.observe(self)
             self._check_lease()
@@ -401,7 +401,7 @@ class MonitoredCore(RaftCore):
             return  # the disk is already ahead of the core
         try:
             with MemoryEngine(self._disk).read() as txn:
-                base, _ = read_base(txn)
+                base, _ = read_log_base(txn)
                 first = max(base.index, log.base.index) + 1
                 found = {entry.id for entry in read_entries(txn, first, stable)}
         except CorruptRecord:

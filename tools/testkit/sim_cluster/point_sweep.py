@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from shardkv.tools.testkit.harness.crash_points import format_crashed_by_sweep_reason
-from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watching_all_points
+from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watch_named_points_of_groups
 from shardkv.tools.testkit.sim_cluster.group import CLUSTER_READY_CALLBACKS, SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.seeds import sub_rng
@@ -93,7 +93,7 @@ class PointSweepRun:
 
             def ready(world: SimWorld, groups: Callable[[], list[SimGroup]]) -> None:
                 self.seed, world._on_prepared = world.seed, self._mark_setup_done
-                stack.enter_context(watching_all_points(groups, self._on_point_reached))
+                stack.enter_context(watch_named_points_of_groups(groups, self._on_point_reached))
 
             CLUSTER_READY_CALLBACKS.append(ready)
             stack.callback(CLUSTER_READY_CALLBACKS.remove, ready)

@@ -16,7 +16,7 @@ from typing import Any
 from shardkv.ctrler.start_config import config_nums_after_replay
 from shardkv.errors import flatten_exception_group
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
-from shardkv.peer.host import MakeService, host
+from shardkv.peer.host import MakeService, host_replica
 from shardkv.peer.raft_replica import RaftReplica, run_replica_with_restarts
 from shardkv.peer.replica import Replica
 from shardkv.peer.settings import PeerSettings
@@ -29,7 +29,7 @@ from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import CrashedDuringStart
 from shardkv.tools.testkit.state_machines.machine_peer import UserMachineAdapter
 from shardkv.wire.codes import Code
-from shardkv.wire.methods import Methods
+from shardkv.wire.methods import MethodTable
 
 
 class _SimHostedMachine(UserMachineAdapter):
@@ -59,7 +59,7 @@ def start_real_peer(
     hardware: SimHardware,
     machine: Callable[[], StateMachine],
     *,
-    methods: Methods,
+    methods: MethodTable,
     make_service: MakeService,
     reopening: Callable[[], AbstractContextManager[None]],
     opened: Callable[[RaftReplica, StateMachine, str], None],
@@ -90,7 +90,7 @@ def start_real_peer(
         stop, error = on.stop, None
         try:
             await run_replica_with_restarts(
-                make_again, lambda replica: host(replica, stop, make_service, methods), first
+                make_again, lambda replica: host_replica(replica, stop, make_service, methods), first
             )
         except* CrashedDuringStart:
             on._crash_peer()

@@ -21,14 +21,14 @@ from typing import Any
 import trio
 
 from shardkv.client.drivers import Call, TrioDriver
-from shardkv.places import PEER_PREFIX
+from shardkv.places import PEER_NAME_PREFIX
 from shardkv.raftlog.net.access import TOKEN_BYTES, AcceptedTokens, Role, Token
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.testkit.world import Host, HostCrashed, LinkConditions, World
-from shardkv.tools.testkit.world.base.current import HOST, active, unpatched
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST, active, unpatched
 
 SIM_CLUSTER_ID = bytes(16)
 PEER_PORT = 7000
@@ -39,7 +39,7 @@ SIM_ACCESS_RULES = AcceptedTokens(
 
 
 @lru_cache
-def _link_conditions(delay_s: tuple[float, float], loss: float, bytes_per_s: float) -> LinkConditions:
+def _to_tcp_link_conditions(delay_s: tuple[float, float], loss: float, bytes_per_s: float) -> LinkConditions:
     """Convert the conditions of a message link into those of a TCP link. `loss` is scaled down, because each lost
     packet costs at least 0.2 s here."""
     return LinkConditions(latency_s=delay_s, bytes_per_s=bytes_per_s, loss=loss / 20, split=0.3)
@@ -152,7 +152,7 @@ class TcpHost(SimHost):
         super().resume()
 
 
-class TcpCaller:
+class SimTcpRpcClient:
     """An `RpcClient` over simulated TCP. Its calls leave from `host`, whichever task makes them; on a dead host they
     never return."""
 
@@ -198,7 +198,7 @@ class TcpCaller:
         """See `RpcClient.call`."""
         await self._ready.wait()
         await self._host.resumed()
-        caller = HOST.set(self._host.machine._system)
+        caller = CURRENT_HOST.set(self._host.machine._system)
         try:
             return await self._client.call(_with_port(address), method, args, gid=gid, timeout_s=timeout_s, keep=keep)
         except CallFailed:
@@ -206,13 +206,14 @@ class TcpCaller:
                 await trio.sleep_forever()
             raise
         finally:
-            HOST.reset(caller)
+            CURRENT_HOST.reset(caller)
 
 
 class FirstAttemptDriver(TrioDriver):
-    """Makes the first attempts of a client on the connections of a `TcpCaller`, as `shardkv.connect` does on Trio."""
+    """Makes the first attempts of a client on the connections of a `SimTcpRpcClient`, as `shardkv.connect` does on
+    Trio."""
 
-    def __init__(self, caller: TcpCaller) -> None:
+    def __init__(self, caller: SimTcpRpcClient) -> None:
         super().__init__(caller._client)
         self._host = caller._host
 
@@ -248,7 +249,7 @@ class TcpNetwork(SimNetwork):
 
     def _conditions_for_link(self, source: str, target: str, usual: LinkConditions) -> LinkConditions:
         net = self.links.get(link := (source, target), self.conditions)
-        return _link_conditions(net.delay_s, net.request_loss + net.reply_loss, self._bandwidths.get(link, inf))
+        return _to_tcp_link_conditions(net.delay_s, net.request_loss + net.reply_loss, self._bandwidths.get(link, inf))
 
     def _without_effect(self) -> Iterator[str]:
         """See `SimNetwork._without_effect`."""
@@ -270,7 +271,7 @@ class TcpNetwork(SimNetwork):
         with machine.syncing_state():
             machine.start()
         host = self.hosts[name] = TcpHost(name, machine, self.rng)
-        if name.startswith(PEER_PREFIX):
+        if name.startswith(PEER_NAME_PREFIX):
             machine.peer = host
         else:
             self.later(self.rng.random(), partial(self._read_slowly, host))
@@ -309,4 +310,4 @@ class TcpNetwork(SimNetwork):
     def rpc(self, host: SimHost) -> Any:
         """See `SimNetwork.rpc`."""
         assert isinstance(host, TcpHost)
-        return TcpCaller(host)
+        return SimTcpRpcClient(host)

@@ -42,7 +42,7 @@ HANG_REPORT_AT_TIME_LIMIT_SHARE = 1 - 1e-9
 """The share of a test's time limit at which its waiting tasks are recorded for the report. At the limit itself they are
 cancelled."""
 
-NOTES_SHOWN = 20
+MAX_NOTES_SHOWN = 20
 """How many notes the report of a failed test shows."""
 
 
@@ -328,10 +328,10 @@ class Simulation:
         if self._world is None:
             return [f"seed {self.seed}: no simulation was run"]
         trace, notes = self._world._trace, self._world._story
-        left_out = [f"... {len(notes) - NOTES_SHOWN} lines before"] if len(notes) > NOTES_SHOWN else []
+        left_out = [f"... {len(notes) - MAX_NOTES_SHOWN} lines before"] if len(notes) > MAX_NOTES_SHOWN else []
         return [
             *self._world._format_down_peers(self.limit_s),
             *left_out,
-            *(f"{at:9.3f} s  {text}" for at, text in notes[-NOTES_SHOWN:]),
+            *(f"{at:9.3f} s  {text}" for at, text in notes[-MAX_NOTES_SHOWN:]),
             f"seed {self.seed}: at {self._ended_s:.3f} virtual s, {trace.count} events, trace {trace.hexdigest()}",
         ]

@@ -22,7 +22,7 @@ from shardkv.tools.testkit.sim_cluster.network import RELIABLE
 from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE, PeerWorldHost, TcpHost, TcpNetwork
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world import Host, LinkConditions, World
-from shardkv.tools.testkit.world.base.current import host_or_none, this_host
+from shardkv.tools.testkit.world.base.current import host_or_none, require_live_host
 
 PACKET_LOSS_SHARE = 0.1
 """The share of packets that a cluster's fault `loss` drops. It is the same as for a world's fault `loss`."""
@@ -47,7 +47,7 @@ class NetworkAdapter(TcpNetwork):
         """See `SimNetwork.host`."""
         if parse_peer_name(name) is not None:
             return super().host(name)
-        host = self.hosts[name] = TcpHost(name, self.wire.net.hosts[this_host().name], self.rng)
+        host = self.hosts[name] = TcpHost(name, self.wire.net.hosts[require_live_host().name], self.rng)
         return host
 
     def block(self, source: str, target: str) -> None:

@@ -18,13 +18,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.host import host
+from shardkv.peer.host import host_replica
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory, run_replica_with_restarts
-from shardkv.peer.replica import Event
+from shardkv.peer.replica import PeerLogEvent
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
 from shardkv.store.engine import ReadTxn, WriteTxn
-from shardkv.tools.legacy.machine import adapted
+from shardkv.tools.legacy.machine import adapt_if_old_machine
 from shardkv.tools.serve import main as serve_main
 from shardkv.wire.codes import Code, error
 from shardkv.wire.replies import ShardStatus
@@ -46,7 +46,7 @@ class UserMachineAdapter(VersionedMachine):
 
     def __init__(self, machine: StateMachine) -> None:
         super().__init__()
-        self.machine = machine = adapted(machine)
+        self.machine = machine = adapt_if_old_machine(machine)
         self.tables = machine.tables
         self.settles_late = getattr(machine, "settles_late", False)  # a machine need not be a subclass
 
@@ -131,10 +131,10 @@ def main(arguments: list[str]) -> int:
     name, *words = arguments
     machine = load_machine_class(name)
 
-    async def run(spec: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
+    async def run(spec: PeerSettings, *, on_event: Callable[[PeerLogEvent], None], stop: trio.Event) -> None:
         await run_replica_with_restarts(
             lambda **after: RaftReplica(spec, UserMachineAdapter(machine()), on_event, **after),
-            lambda replica: host(replica, stop),
+            lambda replica: host_replica(replica, stop),
         )
 
     def kind(settings: PeerSettings) -> Any:

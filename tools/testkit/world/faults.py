@@ -239,7 +239,7 @@ def draw_faults(
         at_s = end_s
 
 
-def draw_overlapping(
+def draw_overlapping_faults(
     rng: Random,
     hosts: Sequence[str],
     begin_s: float,

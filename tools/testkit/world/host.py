@@ -1,4 +1,5 @@
-"""A simulated host: its programs, and what can happen to it. It joins a `HostCoreState`, `HostFiles` and `Ports`."""
+"""A simulated host: its programs, and what can happen to it. It joins a `HostCoreState`, `HostFiles` and
+`HostNetworkStack`."""
 
 from __future__ import annotations
 
@@ -12,13 +13,13 @@ import trio
 from outcome import Outcome, acapture
 
 from shardkv.tools.testkit.world.base import tasks
-from shardkv.tools.testkit.world.base.current import HOST, HostCrashed, refuse
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST, HostCrashed, refuse
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarnings
 from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.disk.model import MAX_PAGE_VERSIONS, MAX_PAGE_VERSIONS_IN_SWEEP
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles
-from shardkv.tools.testkit.world.net.ports import PortBinding, Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack, PortBinding
 from shardkv.tools.testkit.world.sweeps.late_errors import run_excusing_test_end_errors
 
 if TYPE_CHECKING:
@@ -59,7 +60,9 @@ class Host:
         self._system.has_current_folder = self._has_current_folder
         self._files = self._system.parts[HostFiles] = HostFiles(self._system, world._disks)
         self._crash_points = self._files.crash_points
-        self._ports = self._system.parts[Ports] = Ports(self._system, world.net, addresses, self._crash_points)
+        self._ports = self._system.parts[HostNetworkStack] = HostNetworkStack(
+            self._system, world.net, addresses, self._crash_points
+        )
         self.up = False
         """Whether the host has power. Its system then answers packets, even while no program runs."""
         self._running = False
@@ -197,7 +200,7 @@ class Host:
         assert result is not None
         value = result.unwrap()
         is_unsynced = self._crash_points.changes > changes and self._system.latency.syncs == syncs
-        if is_unsynced and not self._recovers and HOST.get(None) is not self._system:
+        if is_unsynced and not self._recovers and CURRENT_HOST.get(None) is not self._system:
             self._crash_points.on_unsynced_return()
         return value
 
@@ -354,10 +357,10 @@ class Host:
         now = self._world._clock.now
         if speed != 1.0 or self._system.speed is not None:
             from shardkv.tools.testkit.world.base.clock_drift import (
-                set_speed,  # it imports private names of Trio, which may be gone
+                set_clock_speed,  # it imports private names of Trio, which may be gone
             )
 
-            set_speed(self._system, speed)
+            set_clock_speed(self._system, speed)
         self._system.wall_offset_s = now + ahead_s - self._system.monotonic_s()
         wrong = [f"{abs(ahead_s):g} s {'ahead' if ahead_s > 0 else 'behind'}"] if ahead_s else []
         wrong += [f"too {'fast' if speed > 1 else 'slow'} by {abs(speed - 1):.1%}"] if speed != 1.0 else []

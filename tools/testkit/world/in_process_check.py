@@ -22,12 +22,12 @@ import trio
 from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
 from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO_HINT
 from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, active, unpatched
-from shardkv.tools.testkit.world.base.module_state import ModuleState
+from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher
 from shardkv.tools.testkit.world.base.user_code import first_user_line, is_stdlib_or_tool
 from shardkv.tools.testkit.world.files.cache_detection import ReachableObjectsSnapshot, ReadLog
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
 from shardkv.tools.testkit.world.host import Host
-from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_interruption, is_timeout
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_interruption, is_pytest_timeout
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 from shardkv.tools.testkit.world.world import World
 
@@ -37,13 +37,15 @@ NO_FILE_CHANGED_MESSAGE = (
     "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
     "Give it relative paths, or pass the folder of its files as `folder=`."
 )
-PASS_FOLDER_HINT = "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
+USE_FOLDER_ARGUMENT_HINT = (
+    "`check_crashes(..., folder=tmp_path)` records a real process, and checks each state in a new one."
+)
 EMPTY_FOLDER_HINT = "check_crashes: each run begins in a new, empty folder. Create files in `setup`, or pass `folder=`."
 TRY_KILLS_ALONE_HINT = 'test a kill alone, with `folder=` and kinds="kill".'
 MAX_WATCHED_MODULE_OBJECTS = 5000
 """The number of objects above which watching module variables is too slow, and is done only in the run without a power
 cut."""
-NOT_STRICT_HINT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
+USE_STRICT_FALSE_HINT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
 READ_FROM_DISK_HINT = (
     "Let it read from the disk each time, with relative paths, and not from a cache or an object made earlier."
 )
@@ -73,14 +75,15 @@ def check_in_process(
     """
     __tracebackhide__ = True
     test, sweep = _CrashTest(action, check, setup, strict), Sweep(most=None, runs=runs)
-    functions = ModuleState()
-    functions.watch(partial(_call, action, check, setup))
+    functions = ModuleStateWatcher()
+    functions.watch(partial(_call_in_simulated_thread, action, check, setup))
     test.caches = functions.caches
     sweep = test.run_sweep(sweep)
     if test.vacuous_check_reason and not sweep.failures and not sweep.problem:
         if strict:
             raise NotSimulated(
-                f"check_crashes: {test.vacuous_check_reason}. {READ_FROM_DISK_HINT} {NOT_STRICT_HINT} {PASS_FOLDER_HINT}"
+                f"check_crashes: {test.vacuous_check_reason}. {READ_FROM_DISK_HINT} {USE_STRICT_FALSE_HINT} "
+                f"{USE_FOLDER_ARGUMENT_HINT}"
             )
         warnings.warn(f"check_crashes: {test.vacuous_check_reason}", stacklevel=3)
     active.summaries.append((sweep.summary(), sweep.is_exhaustive and not sweep.failures))
@@ -194,7 +197,7 @@ class _CrashTest:
         try:
             probe.run(SweepRun(()))
         except BaseException as error:  # tidy: a check of the times themselves fails here
-            if not is_failure(error):
+            if not is_check_failure(error):
                 raise
             if all(isinstance(result, bool | None) for result in self.first_read_log.suspect_results().values()):
                 return False
@@ -215,12 +218,12 @@ class _CrashTest:
             if error._is_doubt:
                 if error._is_about_memory:
                     error.add_note("To tell the check what was acknowledged, use a list that is local to the test.")
-                error.add_note(NOT_STRICT_HINT)
-            error.add_note(PASS_FOLDER_HINT)
+                error.add_note(USE_STRICT_FALSE_HINT)
+            error.add_note(USE_FOLDER_ARGUMENT_HINT)
             raise
         except Exception as error:  # tidy: it only adds advice
             if NEEDS_ASYNCIO_HINT in (notes := getattr(error, "__notes__", [])):
-                notes[notes.index(NEEDS_ASYNCIO_HINT)] = f"asyncio needs `folder=`: {PASS_FOLDER_HINT}"
+                notes[notes.index(NEEDS_ASYNCIO_HINT)] = f"asyncio needs `folder=`: {USE_FOLDER_ARGUMENT_HINT}"
             elif self.began_empty or isinstance(error, FileNotFoundError):
                 error.add_note(EMPTY_FOLDER_HINT)
             raise
@@ -233,7 +236,7 @@ class _CrashTest:
 
         async def act(action: Callable[[], object]) -> None:
             __tracebackhide__ = True
-            await _call(action)
+            await _call_in_simulated_thread(action)
             if not active.dying:  # it may have caught what ends it
                 self.returned = True
                 host._crash_points.sweep_point("after it has returned")
@@ -244,7 +247,7 @@ class _CrashTest:
         modules.is_on = not self.is_large
         before = None if run.cuts else ReachableObjectsSnapshot(self.check)
         if self.setup is not None:
-            await host.run(_call, self.setup)
+            await host.run(_call_in_simulated_thread, self.setup)
             host._files.disk.sync_all()
             host._files.disk.log = None
         run.paused, self.began_empty = False, not any(host.folder.iterdir())
@@ -278,14 +281,14 @@ class _CrashTest:
                 if before is None
                 else read_log.trace_loaders(before, ReachableObjectsSnapshot(self.check))
             )
-            with raising_subtests(failed_subtests := list[BaseException]()), noting:
-                result = await host.run(_call, self.check, *arguments)
+            with make_subtests_raise(failed_subtests := list[BaseException]()), noting:
+                result = await host.run(_call_in_simulated_thread, self.check, *arguments)
             if failed_subtests:  # the check has caught what a real subtest would never have raised
                 raise failed_subtests[0]
             if result is False:
                 raise AssertionError("the check returned False")
         except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
-            if not is_failure(error):
+            if not is_check_failure(error):
                 raise
             if self.advances_mtimes:
                 error.add_note(ADVANCED_MTIMES_NOTE)
@@ -350,7 +353,7 @@ def as_clean_exit(error: SystemExit) -> CleanExit:
     return CleanExit(str(first_user_line(reversed(list(traceback.walk_tb(error.__traceback__)))) or "an unknown line"))
 
 
-async def _call(function: Callable[..., Any], *args: Any) -> Any:
+async def _call_in_simulated_thread(function: Callable[..., Any], *args: Any) -> Any:
     """Call the user's `function` in a simulated thread, so that it may sleep, and await its result if it is async.
 
     `sys.exit(0)` returns a `CleanExit`.
@@ -372,18 +375,18 @@ def takes_returned_flag(check: Callable[..., object]) -> bool:
     return any(one.default is one.empty or isinstance(one.default, bool | None) for one in first)
 
 
-def is_failure(error: BaseException) -> bool:
+def is_check_failure(error: BaseException) -> bool:
     """Return whether `error` means that a check has failed.
 
     Return False for what must end the whole test instead: a skip, a timeout, an interrupt, or Hypothesis' `assume`.
     """
     if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`
-        return not is_timeout(error)
+        return not is_pytest_timeout(error)
     return isinstance(error, Exception | SystemExit) and not type(error).__module__.startswith("hypothesis.")
 
 
 @contextmanager
-def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
+def make_subtests_raise(failures: list[BaseException]) -> Iterator[None]:
     """While the block runs, make subtests raise their failures, and add these to `failures`. Otherwise subtests would
     report a failure directly to the test runner, bypassing `check_crashes`. In a fork, that report would be lost."""
 
@@ -395,7 +398,7 @@ def raising_subtests(failures: list[BaseException]) -> Iterator[None]:
         except BaseException as error:  # tidy: `pytest.fail` and `pytest.skip` raise no `Exception`
             if isinstance(error, unittest.SkipTest) or type(error).__name__ in ("Skipped", "XFailed"):
                 return
-            if is_failure(error) and not isinstance(error, SystemExit):
+            if is_check_failure(error) and not isinstance(error, SystemExit):
                 failures.append(error)
             raise
 

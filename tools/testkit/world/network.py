@@ -12,7 +12,7 @@ from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 from shardkv.tools.testkit.world.host import Host
 from shardkv.tools.testkit.world.net import connection_faults
 from shardkv.tools.testkit.world.net.links import LinkConditions, Links
-from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
 CUT_ENDED_NOTE_PREFIX = "this cut ends: "
@@ -153,7 +153,7 @@ class Network(Links):
         """Return whether packets from `source` to `target` are currently not blocked by a cut."""
         return not self._blocked or self._blocked.passes(source.name, target.name)
 
-    def _reaches(self, source: Ports, target: Ports) -> bool:
+    def _reaches(self, source: HostNetworkStack, target: HostNetworkStack) -> bool:
         if self._unreachable and self._has_no_route(source, target):
             return False
         return self.reaches(self.hosts[source.name], self.hosts[target.name])  # a test may have replaced that method

@@ -28,11 +28,11 @@ from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.testkit.world import tool_conflicts
 from shardkv.tools.testkit.world.asyncio import patches as asyncio_standins
 from shardkv.tools.testkit.world.base import hangs, import_hooks, patches, tasks
-from shardkv.tools.testkit.world.base.current import HOST, active
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST, active
 from shardkv.tools.testkit.world.base.seeds import Trace, sub_rng
 from shardkv.tools.testkit.world.base.system import HostCoreState, Simulation
 from shardkv.tools.testkit.world.base.time_calls import patch_datetime
-from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_line
+from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_user_line
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.testkit.world.faults import (
     DEFAULT_FAULT_KINDS,
@@ -41,7 +41,7 @@ from shardkv.tools.testkit.world.faults import (
     Fault,
     Plan,
     draw_faults,
-    draw_overlapping,
+    draw_overlapping_faults,
     inject,
 )
 from shardkv.tools.testkit.world.files import database_points, databases
@@ -125,7 +125,7 @@ class _Clock(VirtualClock):
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """Switch to the working directory of the host of `task` before the task runs, and defer the task if that host
         is busy."""
-        host = task.context.get(HOST)
+        host = task.context.get(CURRENT_HOST)
         active.dying = False
         if host is not None:
             if host is not self.at_host and host.has_current_folder:
@@ -226,7 +226,7 @@ class World:
         """Add `text`, with the current time, to the report that a failure shows."""
         mark_step_count_on_active_error(self._story)
         self._story.append((self._clock.now, text))
-        self._story_sources.append(calling_line(sys._getframe(1)))
+        self._story_sources.append(calling_user_line(sys._getframe(1)))
         self._trace.add("note", self._clock.now, text, "")
 
     # --- hosts
@@ -327,7 +327,7 @@ class World:
             raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
         begin_s = self.now()
         if self._plan is None:
-            drawn = draw_overlapping if overlap else draw_faults
+            drawn = draw_overlapping_faults if overlap else draw_faults
             faults = list(drawn(self.rng("faults", begin_s), names, begin_s, seconds, kinds, every_s, lasts_s))
             faults = [self._retarget_disk_fault(fault, own) for fault in faults]
         else:
@@ -463,7 +463,7 @@ class World:
 
     async def _run_main(self, main: Callable[[], Awaitable[T]], found: list[T]) -> None:
         active.world, active.thread = self._simulation, threading.get_ident()
-        tasks.watch_spawns()
+        tasks.track_new_tasks_and_generators()
         if self._sweep is not None:
             trio.lowlevel.add_instrument(self._sweep)
         if self._marked is not None and self._marked.run.is_counting_points(series=FINE_POINT_SERIES):
@@ -477,7 +477,7 @@ class World:
                 self.here._become_test_host(self._simulation.nursery)
                 for act in self._early:
                     act()
-                HOST.set(self.here._system)
+                CURRENT_HOST.set(self.here._system)
                 try:
                     found.append(await main())
                     await self._let_hosts_react()

@@ -15,7 +15,7 @@ from shardkv.ctrler.config_store import config_key, pack_past_config
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import ShardRecord, State, shard_key_prefix
-from shardkv.raftlog.storage import LOG_TABLES, read_hard, state_tables, write_hard
+from shardkv.raftlog.storage import LOG_TABLES, read_hard_state, state_tables, write_hard_state
 from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
@@ -56,8 +56,9 @@ def test_the_verdict_says_when_recovering_voters_block_every_election(tmp_path: 
     for directory in peers[:recovering]:
         log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
         with log.write() as txn:
-            write_hard(
-                txn, replace(read_hard(txn), mode=VotingMode.RECOVERING, recover_to=LOG[-1].id, highest=LOG[-1].id)
+            write_hard_state(
+                txn,
+                replace(read_hard_state(txn), mode=VotingMode.RECOVERING, recover_to=LOG[-1].id, highest=LOG[-1].id),
             )
         log.close()
     out = run(tmp_path)[1]
@@ -77,7 +78,7 @@ def test_a_log_that_lost_its_last_entries_is_found(tmp_path: Path) -> None:
     directory = PeerBuilder(0, LOG, 5).write(tmp_path)
     log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
     with log.write() as txn:
-        write_hard(txn, replace(read_hard(txn), log_end=LogId(2, 9)))
+        write_hard_state(txn, replace(read_hard_state(txn), log_end=LogId(2, 9)))
     assert not findings(directory)
     with log.write() as txn:
         txn.delete_range("entries", u64(8), None)

@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.raftlog.storage import LOG_TABLES, read_base, read_hard, write_hard, write_snapshot_install_intent
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    read_hard_state,
+    read_log_base,
+    write_hard_state,
+    write_snapshot_install_intent,
+)
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.demos.stories import STORY_NODE_LIMITS, _put_keys_with, _warm_up_client, wait_until
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -59,10 +65,10 @@ def old_leader(tmp_path_factory: pytest.TempPathFactory):
     peer = shutil.copytree(folder / "cut-off", folder / "installing") / name
     shutil.copytree(folder / "healed" / name / "state", peer / "state", dirs_exist_ok=True)
     with closing(LmdbEngine.open(folder / "healed" / name / "log", LOG_TABLES, None)) as log, log.read() as txn:
-        snapshot, members = read_base(txn)
+        snapshot, members = read_log_base(txn)
     with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
         write_snapshot_install_intent(txn, snapshot, members)
-        write_hard(txn, replace(read_hard(txn), term=snapshot.term))
+        write_hard_state(txn, replace(read_hard_state(txn), term=snapshot.term))
     with read_in_process():
         yield peer
 

@@ -29,5 +29,5 @@ def main(arguments):
     elif lacks == "ENOMEM":
         data_file.lmdb.open = fail
     else:
-        peer_directory.verify_pages = fail
+        peer_directory.find_page_damage = fail
     return verbs.main(arguments)

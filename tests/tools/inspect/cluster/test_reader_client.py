@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, log_lines
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, read_log_text_blocks
 from tests.measure.long_log import make_long_log
 from tests.support.processes import leaf_descendants
 
@@ -21,7 +21,7 @@ def state(pid: int) -> str:
 def test_a_reader_that_is_killed_in_the_middle_of_a_word_is_told_in_one_line(tmp_path: Path) -> None:
     make_long_log(tmp_path / "peer", 60_000)
     before = leaf_descendants(os.getpid())
-    blocks = log_lines(tmp_path / "peer")
+    blocks = read_log_text_blocks(tmp_path / "peer")
     next(blocks)
     readers = leaf_descendants(os.getpid()) - before
     while any(state(reader) != "S" for reader in readers):  # until what they say fills their pipes: a word is cut then

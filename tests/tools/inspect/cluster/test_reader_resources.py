@@ -53,7 +53,7 @@ def test_a_question_exits_with_3_for_its_own_shortage_and_with_1_for_a_bad_disk(
         raise CannotOpen("log/ cannot be opened") from OSError(getattr(errno, cause), cause)
 
     monkeypatch.setattr(verbs, "_function_of", lambda verb: fail)
-    codes = {verb: verbs.answer(verb, {}, []) for verb in verbs.VERBS}
+    codes = {verb: verbs.answer_query(verb, {}, []) for verb in verbs.VERBS}
     assert {codes.pop(verb) for verb in ("export", "import", "move", "copy", "repair")} == {1}
     assert set(codes.values()) == {3 if cause == "ENOMEM" else 1}
 
@@ -67,6 +67,6 @@ def test_a_stopped_peer_is_read_without_a_folder_for_temporary_files(peer, monke
 def test_a_peer_is_not_checked_if_the_fork_server_has_died(peer, monkeypatch):
     opened = disks.open(peer)
     dead = SimpleNamespace(start=lambda *arguments, **options: io.BytesIO())
-    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.fork_server", lambda: dead)
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.get_or_start_fork_server", lambda: dead)
     verdict = opened.verdict()
     assert not verdict.suspects and any("did not start, or" in finding.text for finding in verdict.findings)

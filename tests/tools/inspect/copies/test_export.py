@@ -29,7 +29,7 @@ from shardkv.tools.inspect.copies.export import (
     export_peer,
     import_peer,
 )
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from tests.store.boxes import kept_by_lmdb_1
 from tests.tools.inspect.helpers import all_records
 from tests.tools.inspect.small_peer import STATE_TABLES, damage_record, entry, make_peer, stamp
@@ -44,7 +44,7 @@ def test_an_import_holds_what_was_exported_and_a_peer_starts_from_it(peer: Path,
     export_peer(peer, tmp_path / "x.skv")
     import_peer(tmp_path / "x.skv", tmp_path / "new")
     assert all_records(tmp_path / "new") == all_records(peer)
-    assert not findings([tmp_path / "new"])
+    assert not problem_texts_by_place([tmp_path / "new"])
     log = LmdbEngine.open(tmp_path / "new" / "log", LOG_TABLES, stamp("log"))
     state = LmdbEngine.open(tmp_path / "new" / "state", STATE_TABLES, stamp("state"))
     initial = recover(log, state, 0)
@@ -83,7 +83,7 @@ def test_an_export_leads_from_another_generation_of_lmdb_to_this_one(peer: Path,
         read_file_sizes(tmp_path / "one")
     import_peer(tmp_path / "y.skv", tmp_path / "new")
     assert all_records(tmp_path / "new") == all_records(peer)
-    assert not findings([tmp_path / "new"])
+    assert not problem_texts_by_place([tmp_path / "new"])
 
 
 @pytest.mark.medium

@@ -24,7 +24,7 @@ from shardkv.raftlog.storage import (
     read_journal,
     read_start_count,
     write_group_and_wall_time,
-    write_hard,
+    write_hard_state,
     write_snapshot_install_intent,
 )
 from shardkv.raftlog.types import HardState, InitialState, LogId, VotingMode
@@ -33,7 +33,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.repair import repair_peer
 from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import all_records
 from tests.tools.inspect.peer_builder import PeerBuilder, commands, noop
@@ -71,13 +71,13 @@ def test_a_stale_intent_is_dropped_and_nothing_else(peer: Path, tmp_path: Path) 
     for place in before:
         if place != ("log", "journal"):
             assert after[place] == before[place], place
-    assert not findings([tmp_path / "new"])
+    assert not problem_texts_by_place([tmp_path / "new"])
 
 
 def test_a_peer_that_went_back_in_time_goes_on_waiting_for_its_release(peer: Path, tmp_path: Path) -> None:
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
-        write_hard(txn, HardState(5, 2, 8, VotingMode.RECOVERING, highest=LogId(2, 10)))
+        write_hard_state(txn, HardState(5, 2, 8, VotingMode.RECOVERING, highest=LogId(2, 10)))
     log.close()
     damage_record(peer, "log", "entries", (8).to_bytes(8, "big"))
     audit = repair_peer(peer, tmp_path / "new", unsafe=True)
@@ -112,7 +112,7 @@ def test_a_bad_entry_needs_unsafe_and_then_marks_the_peer(peer: Path, tmp_path: 
     assert files(peer) == before
     assert json.loads((tmp_path / "new" / "repair.json").read_text()) == audit
     assert (audit["way"], audit["last"], audit["recover_to"]) == ("cut", 7, [2, 10])
-    assert not findings([tmp_path / "new"])
+    assert not problem_texts_by_place([tmp_path / "new"])
     initial = started(tmp_path / "new")
     hard = HardState(5, 2, 7, VotingMode.RECOVERING, LogId(2, 10), highest=LogId(2, 10), log_end=LogId(2, 7))
     assert initial.hard == hard
@@ -181,7 +181,7 @@ def test_a_log_that_is_older_than_its_state_is_not_taken_for_whole(peer: Path, t
     log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     with log.write() as txn:
         txn.delete_range("entries", (4).to_bytes(8, "big"), None)
-        write_hard(txn, HardState(5, 2, 3))
+        write_hard_state(txn, HardState(5, 2, 3))
     log.close()
     with pytest.raises(CannotOpen, match="--unsafe"):
         repair_peer(peer, tmp_path / "new", unsafe=False)

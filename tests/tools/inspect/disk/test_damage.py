@@ -18,7 +18,7 @@ from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.disk.peer_directory import lmdb_paths_by_kind, open_peer
-from shardkv.tools.inspect.verdict.run_checks import findings, verify_places
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place, verify_places
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import all_records
 from tests.tools.inspect.small_peer import MEMBERS, STATE_TABLES, stamp
@@ -173,7 +173,7 @@ def test_two_peers_halves_are_found(cluster_directory: Path, tmp_path: Path) -> 
     mixed = tmp_path / "mixed"
     shutil.copytree(cluster_directory / "server-1-0" / "log", mixed / "log")
     shutil.copytree(cluster_directory / "server-1-1" / "state", mixed / "state")
-    assert "belong to two peers" in findings([mixed])[str(mixed)][0]
+    assert "belong to two peers" in problem_texts_by_place([mixed])[str(mixed)][0]
     for command in ("info", "log", "sessions", "timeline", "export"):
         result = CliRunner().invoke(inspect, [command, str(mixed), *([str(tmp_path / "new")] * (command == "export"))])
         assert result.exit_code == 1 and "belong to two peers" in result.stderr, (command, result.output)
@@ -186,14 +186,14 @@ def test_a_line_of_another_peers_journal_is_found(cluster_directory: Path, tmp_p
     shutil.copytree(cluster_directory / "server-1-0", peer)
     with open_peer(cluster_directory / "server-1-1") as other, other.engines["log"].read() as txn:
         line = txn.last("journal")
-    assert line is not None and not findings([peer])
+    assert line is not None and not problem_texts_by_place([peer])
     engine = LmdbEngine.open(peer / "log", tuple(open_tables(peer, "log")), None)
     try:
         with engine.write() as txn:
             txn.put("journal", line[0], line[1])
     finally:
         engine.close()
-    (found,) = findings([peer])[str(peer)]
+    (found,) = problem_texts_by_place([peer])[str(peer)]
     assert "of another peer" in found
 
 
@@ -203,7 +203,7 @@ def test_an_earlier_half_is_found(cluster_directory: Path, tmp_path: Path, kind:
     peer = tmp_path / "peer"
     shutil.copytree(cluster_directory / "server-1-0", peer)
     with open_peer(peer) as opened:
-        assert not findings([peer])
+        assert not problem_texts_by_place([peer])
         stamp = opened.stamp
     engine = LmdbEngine.open(peer / kind, tuple(open_tables(peer, kind)), None)
     try:
@@ -218,7 +218,7 @@ def test_an_earlier_half_is_found(cluster_directory: Path, tmp_path: Path, kind:
                 txn.delete("meta", b"applied")
     finally:
         engine.close()
-    assert findings([peer])
+    assert problem_texts_by_place([peer])
 
 
 def open_tables(peer: Path, kind: str) -> list[str]:
@@ -235,4 +235,4 @@ def test_a_group_that_no_shard_came_to_yet_is_fine_whatever_number_of_shards_the
     with SlotEngine(engine, machine.tables, 0).write() as txn:
         write_applied(txn, LogId(1, 1), MEMBERS, machine.state_hash(txn))
     engine.close()
-    assert findings([tmp_path / "p"]) == {}
+    assert problem_texts_by_place([tmp_path / "p"]) == {}

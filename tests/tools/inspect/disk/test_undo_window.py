@@ -18,7 +18,7 @@ from shardkv.store.segments import DiskFiles, MemoryFiles
 from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, open_peer
 from shardkv.tools.inspect.disk.stored_state import StateView, scan_rows
-from shardkv.tools.inspect.disk.undo_window import open_window
+from shardkv.tools.inspect.disk.undo_window import open_undo_window
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -71,7 +71,7 @@ def play(
 
 def check(directory: Path, states: dict[int, tuple], every: int = 1) -> int:
     """Each state is right or refused. Returns where the window begins."""
-    with open_peer(directory) as peer, open_window(peer) as window:
+    with open_peer(directory) as peer, open_undo_window(peer) as window:
         first, last = window.first.index, max(states)
         assert [entry.index for entry in window.entries(first + 1, last)] == list(range(first + 1, last + 1))
         for index in list(states)[::every]:
@@ -137,12 +137,12 @@ def test_damage_anywhere_only_shortens_the_window(whole, tmp_path):
 
 
 def test_a_last_frame_whose_length_is_too_large_counts_if_its_checksum_is_right():
-    good = past_format.frame(past_format.FrameKind.END, b"")
+    good = past_format.encode_frame(past_format.FrameKind.END, b"")
     assert list(past_format._parse_frames(good[:2] + b"\4" + good[3:])) == list(past_format._parse_frames(good)) != []
 
 
 def test_corruption_is_told_from_a_write_in_progress():
-    good, files = past_format.frame(past_format.FrameKind.ROWS, b"some rows") * 3, MemoryFiles()
+    good, files = past_format.encode_frame(past_format.FrameKind.ROWS, b"some rows") * 3, MemoryFiles()
     files.files = {size: bytearray(good[:size]) for size in range(len(good) + 1)}
     assert not list(past_format.find_corrupt_file_numbers(files))
     places = [at for at in range(len(good)) if at % (len(good) // 3) not in range(2, 6)]  # not the lengths
@@ -170,9 +170,9 @@ def test_a_missing_piece_is_noticed_although_it_only_removed_garbage(tmp_path, m
     """Without it, the shard that has left would come back with the right state hash, but without some rows."""
     directory, states = play(tmp_path, many=2400)
     assert check(directory, states, every=20) == 0
-    pieces = past_format._parse_flushes
+    pieces = past_format._parse_undo_records
     monkeypatch.setattr(
-        past_format, "_parse_flushes", lambda data: (p for p in pieces(data) if p.before.at != p.after.at)
+        past_format, "_parse_undo_records", lambda data: (p for p in pieces(data) if p.before.at != p.after.at)
     )
     assert check(directory, states, every=20) > 0
 

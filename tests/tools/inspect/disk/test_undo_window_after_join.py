@@ -12,7 +12,7 @@ from shardkv import disks
 from shardkv.peer.past import TARGET_FRAME_BYTES, _read_old_rows_for_frame
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.disk.undo_window import open_window
+from shardkv.tools.inspect.disk.undo_window import open_undo_window
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -75,7 +75,7 @@ def test_only_a_large_initial_copy_is_left_out(tmp_path, budget, skipped, then):
 
     simulate(body, seed=1, limit_s=400.0)
     for name, has_gap in (("server-1-0", False), ("server-2-0", skipped)):
-        with open_peer(tmp_path / name) as peer, open_window(peer) as window:
+        with open_peer(tmp_path / name) as peer, open_undo_window(peer) as window:
             assert (window.first.index > 0) == has_gap
     with read_in_process():
         with pytest.raises(disks.DiskError, match="the earliest time") as refused:

@@ -26,13 +26,13 @@ from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_state_view
 from shardkv.tools.inspect.history import key_in_cluster, key_on_peer
 from shardkv.wire import protocol as p
-from shardkv.wire.shard_copy import encode_entries, encode_live_copy_position, summary_without_source
+from shardkv.wire.shard_copy import encode_entries, encode_live_copy_position, new_empty_shard_summary
 from tests.support.disks import FIRST, put_current_config, put_next_config
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.modelled_peer import ModelledLog, make_modelled_log
 from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, command, noop
 
-NEW = summary_without_source
+NEW = new_empty_shard_summary
 
 
 def told(*arguments: object, code: int = 0) -> tuple[list[dict[str, Any]], dict[str, Any]]:
@@ -283,7 +283,7 @@ def test_a_key_that_expires_in_a_move_expires_once(tmp_path: Path) -> None:
         open_state_view(peer, through_log=True, shards=1) as now,
     ):
         _, summary, entries, _, _ = now.machine.read_shard(now.txn, 0, 2, b"", 1000)
-    after = [p.InstallChunk(0, 2, b"", entries), p.Install(0, 2, p.Summary(*summary))]
+    after = [p.InstallChunk(0, 2, b"", entries), p.Install(0, 2, p.ShardSummary(*summary))]
     target = PeerBuilder(0, log(*after), 4, gid=2).write(tmp_path)
     found = [" ".join(row["command"] for row in told(place, "k", "--shards", 1)[0]) for place in (tmp_path, target)]
     assert found == ["install transact expire freeze installchunk install", "installchunk install expire"]

@@ -10,11 +10,11 @@ import pytest
 
 from shardkv.raftlog.journal_lines import (
     LAST_HEARTBEAT_SENT_LINE,
-    LEADERLESS,
-    NO_MAJORITY_HEARD,
+    LEADERLESS_LINE,
+    NO_MAJORITY_HEARD_LINE,
     PAUSED_LINE_PREFIX,
-    PEER_UNREACHABLE,
-    Cause,
+    PEER_UNREACHABLE_LINE,
+    ElectionCause,
 )
 from shardkv.raftlog.types import Membership
 from shardkv.tools.cli.inspect import verdict_commands
@@ -29,8 +29,8 @@ from shardkv.tools.inspect.history.write_runs import list_runs
 from shardkv.tools.inspect.incidents import unusual_writes
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.report import verdict_page
-from shardkv.tools.inspect.report.timeline_page import page
-from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, traces_of
+from shardkv.tools.inspect.report.timeline_page import build_timeline_page
+from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
@@ -48,7 +48,7 @@ def _no_processes():
 
 def titles(folder):
     verdict = judge([folder])
-    incidents = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
+    incidents = VerdictWithMassWrites(verdict, read_peer_traces(verdict)).verdict.incidents
     # These writes have no session, so several requests may be of several clients.
     return [one.title.replace("One or more clients", "One client") for one in incidents]
 
@@ -206,7 +206,7 @@ def test_only_writes_that_destroy_much_and_stand_out_are_incidents(tmp_path, nam
 def test_a_wipe_of_two_nested_prefixes_that_passes_for_a_queue_gets_a_line(tmp_path):
     def limits(folder, writes):
         verdict = judge([write_group(folder, writes)])
-        return VerdictWithMassWrites(verdict, traces_of(verdict)).limits
+        return VerdictWithMassWrites(verdict, read_peer_traces(verdict)).limits
 
     wipe = [
         *every(1, 6, lambda n: load(range(n, 600, 6), b"app/user/"), 10),
@@ -222,7 +222,7 @@ def test_a_wipe_of_two_nested_prefixes_that_passes_for_a_queue_gets_a_line(tmp_p
 
 def report_of_queue_and(folder, mistakes):
     verdict = judge([write_group(folder, [*FILLED, *queue(50), *mistakes], journals=[()] * 3)])
-    return VerdictWithMassWrites(verdict, traces_of(verdict))
+    return VerdictWithMassWrites(verdict, read_peer_traces(verdict))
 
 
 @pytest.mark.medium
@@ -267,7 +267,7 @@ def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_fo
     writes += [(LATER + 28_010 - 1000 * n, delete([250 + n])) for n in range(strays)]
     writes += [(LATER + 27_300 - n, load([5000 + 2 * n, 5001 + 2 * n])) for n in range(strays)]
     verdict = judge([write_group(tmp_path, [*FILLED, *writes, (LATER + 3010, delete(range(200)))])])
-    report = VerdictWithMassWrites(verdict, traces_of(verdict))
+    report = VerdictWithMassWrites(verdict, read_peer_traces(verdict))
     (limit,) = report.limits
     assert [incident.keys for incident in report.verdict.incidents] == [1400 + strays]
     assert "may include usual work" in limit
@@ -281,7 +281,7 @@ def test_an_accident_of_several_seconds_is_undone_without_the_jobs_of_those_seco
     writes += every(pause_ms, 30, lambda n: delete(range(jobs * n, jobs * n + jobs), b"job/"))
     writes += every(500, 12, lambda n: delete(range(300 * n, 300 * n + 300)), LATER + 5210)
     verdict = judge([write_group(tmp_path, writes)])
-    (incident,) = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
+    (incident,) = VerdictWithMassWrites(verdict, read_peer_traces(verdict)).verdict.incidents
     assert incident.keys == 3600 and "--prefix user/" in incident.undo
 
 
@@ -293,7 +293,7 @@ def test_the_pauses_of_a_queue_count_for_its_usual_rate(tmp_path):
     writes += every(5000, 16, lambda n: delete(range(50 * n, 50 * n + 50), b"job/"))
     writes += every(500, 12, lambda n: delete(range(300 * n, 300 * n + 300)), LATER + 21_210)
     verdict = judge([write_group(tmp_path, writes)])
-    (incident,) = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
+    (incident,) = VerdictWithMassWrites(verdict, read_peer_traces(verdict)).verdict.incidents
     assert incident.keys >= 3600 + 250 and "--prefix" not in incident.undo
 
 
@@ -335,7 +335,7 @@ def test_a_long_burst_of_steady_deletes_is_replayed_unless_a_sample_is_a_queue(t
         [] if is_queue else every(1, 50, lambda n: load(keys(n)), 10)
     )
     verdict = judge([write_group(tmp_path, writes)])
-    report = VerdictWithMassWrites(verdict, traces_of(verdict))
+    report = VerdictWithMassWrites(verdict, read_peer_traces(verdict))
     if is_queue:
         assert not report.verdict.incidents and sum(replayed_ms) < 15_000
         (limit,) = report.limits
@@ -353,7 +353,7 @@ BACK = [
     journal_record(30_001, "follow", 3, 1, 2),
     journal_record(31_000, "stop", 3, boot=2),
 ]
-ASKS = [*FOLLOWS, journal_record(10_000, PEER_UNREACHABLE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
+ASKS = [*FOLLOWS, journal_record(10_000, PEER_UNREACHABLE_LINE, 2, 0), journal_record(10_000, "pre-candidate", 2)]
 WINS = [journal_record(30_000, "leader", 3, 1), journal_record(31_000, "stop", 3)]
 WINS_AGAIN = [journal_record(30_000, "leader", 3, 1, 2), BACK[2]]
 LAST_HEARD = journal_record(10_000, LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 9500), 2, 0)
@@ -391,7 +391,7 @@ JOURNALS = {
     "a hand-over to a fast clock": (
         [
             [*LEADS, journal_record(9000, "stop", 2)],
-            [*FOLLOWS, journal_record(29_999, Cause.HAND_OVER.value, 3, 0), *WINS],
+            [*FOLLOWS, journal_record(29_999, ElectionCause.HAND_OVER.value, 3, 0), *WINS],
         ],
         None,
     ),
@@ -411,9 +411,9 @@ def test_an_outage_needs_evidence(tmp_path, name):
     )
 
 
-ALONE = [journal_record(10_000, "pre-candidate", 2), journal_record(12_000, LEADERLESS, 2)]
+ALONE = [journal_record(10_000, "pre-candidate", 2), journal_record(12_000, LEADERLESS_LINE, 2)]
 HEALED = [*FOLLOWS, *ALONE, journal_record(15_000, "follow", 2, 0)]
-DESERTED = [*LEADS, journal_record(9500, NO_MAJORITY_HEARD, 2), journal_record(9500, "follow", 2), *ALONE]
+DESERTED = [*LEADS, journal_record(9500, NO_MAJORITY_HEARD_LINE, 2), journal_record(9500, "follow", 2), *ALONE]
 NOW = {
     "none runs": ([LEADS, FOLLOWS, FOLLOWS], (), False),
     "one runs, and has written nothing": ([LEADS, FOLLOWS, FOLLOWS], (0,), True),
@@ -457,17 +457,20 @@ def test_a_lasting_outage_names_the_crash_that_began_it_although_that_peer_was_s
 @pytest.mark.parametrize("ending", ["stop", "alive"])
 def test_a_restart_during_a_lasting_outage_does_not_explain_it(tmp_path, ending):
     restarted = [*DESERTED, journal_record(28_000, ending, 2), BACK[0]]
-    restarted += [journal_record(30_000, "pre-candidate", 2, boot=2), journal_record(32_000, LEADERLESS, 2, boot=2)]
+    restarted += [
+        journal_record(30_000, "pre-candidate", 2, boot=2),
+        journal_record(32_000, LEADERLESS_LINE, 2, boot=2),
+    ]
     (outage,) = outages_while(tmp_path, [restarted, [*FOLLOWS, journal_record(5000, "stop", 2)], FOLLOWS], [0, 2])
     assert "server-1-1 got stopped; other peers did not answer" in outage.cause and "server-1-0" not in outage.cause
 
 
 def test_no_lane_shows_a_leader_or_its_silent_followers_after_it_has_stepped_down(tmp_path):
-    traces = traces_of(judge([write_group(tmp_path, (), [DESERTED, FOLLOWS, FOLLOWS])]))
+    traces = read_peer_traces(judge([write_group(tmp_path, (), [DESERTED, FOLLOWS, FOLLOWS])]))
     for trace in traces:
         trace.head = replace(trace.head, running=True)
     traces[0].journal.append(traces[0].journal[-2] | {"time_ms": NOON_MS + 11_900})
-    lanes = page(traces, timeline_events(traces), []).blocks[0].lanes
+    lanes = build_timeline_page(traces, timeline_events(traces), []).blocks[0].lanes
     at_the_end = [[span.kind for span in lane.spans if span.end and span.begin < 11 < span.end] for lane in lanes]
     assert at_the_end == [["candidate"], ["unknown"], ["unknown"]]
 
@@ -480,9 +483,9 @@ def test_the_crash_of_a_whole_group_is_shown_once_and_json_also_has_the_joint_en
     assert outage["peers"] == joint["peers"] == ["server-1-0", "server-1-1", "server-1-2"]
     assert run(folder)[1].count("incident  ") == len(others) + 1
     verdict = judge([folder])
-    assert [card.title for card in VerdictWithMassWrites(verdict, traces_of(verdict)).page().incidents][-1] == outage[
-        "title"
-    ]
+    assert [card.title for card in VerdictWithMassWrites(verdict, read_peer_traces(verdict)).page().incidents][
+        -1
+    ] == outage["title"]
 
 
 def test_shard_groups_rank_before_the_controllers_and_then_proven_outages_before_the_others():
@@ -505,7 +508,11 @@ def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, mo
 @pytest.mark.parametrize(("apart_ms", "wanted"), [(50, [("server-1-1", "server-2-1")]), (5000, [])])
 def test_peers_of_two_groups_ended_together_if_they_were_missed_together(tmp_path, apart_ms, wanted):
     for gid in (1, 2):
-        journal = [*LEADS, journal_record(gid * apart_ms, PEER_UNREACHABLE, 2, 1), journal_record(31_000, "stop", 2)]
+        journal = [
+            *LEADS,
+            journal_record(gid * apart_ms, PEER_UNREACHABLE_LINE, 2, 1),
+            journal_record(31_000, "stop", 2),
+        ]
         PeerBuilder(0, gid=gid, journal=journal).write(tmp_path)
         PeerBuilder(1, gid=gid, journal=[*FOLLOWS, BACK[0], journal_record(31_000, "stop", 2, boot=2)]).write(tmp_path)
     assert [one.peers for one in judge([tmp_path]).incidents if one.kind == "ended-together"] == wanted
@@ -526,5 +533,5 @@ def test_a_story_with_fine_disks_has_its_incident_first(tmp_path, story, kind):
 def test_the_undo_command_never_names_an_address(tmp_path, monkeypatch):
     monkeypatch.setattr(verdict_page, "_paths_for_suggested_commands", lambda places: [Path("127.0.0.1:1")])
     verdict = judge([outage_and_delete(tmp_path / "disks")])
-    _, mass = VerdictWithMassWrites(verdict, traces_of(verdict)).verdict.incidents
+    _, mass = VerdictWithMassWrites(verdict, read_peer_traces(verdict)).verdict.incidents
     assert mass.undo.startswith("shardkv inspect undo DIR delete-")

@@ -26,7 +26,7 @@ from shardkv.tools.demos.stories import STORY_NODE_LIMITS
 from shardkv.tools.inspect.cluster.reader_client import peer_info
 from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
-from shardkv.tools.testkit.sim_cluster.crash_points import kill, watching_points
+from shardkv.tools.testkit.sim_cluster.crash_points import kill, watch_named_points
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.disks import FIRST, SECOND, put_current_config, put_next_config
@@ -126,7 +126,7 @@ class Crashes:
             self.cluster.group(gid).start()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.restart)
-            with watching_points(self.group, self.seen):
+            with watch_named_points(self.group, self.seen):
                 await story(self)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
@@ -183,7 +183,7 @@ async def the_rare_steps(it: Crashes) -> None:
     request, installing = it.ctrl.request_id(), trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(join)
-        with watching_points(it.group, cut_off):
+        with watch_named_points(it.group, cut_off):
             await installing.wait()
         await it.cluster.controller_client().cancel(request, deadline_s=300.0)
         world.net.heal()

@@ -38,7 +38,7 @@ from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
-from shardkv.wire.limits import MAX_COPY_ROWS
+from shardkv.wire.limits import MAX_SHARD_PAGE_ROWS
 from tests.support.cli import call
 from tests.tools.inspect.helpers import read_in_process
 from tests.tools.inspect.point_in_time_sweep import check_seed
@@ -280,7 +280,7 @@ def test_the_recipe_undoes_a_mass_delete_and_an_overwrite_in_a_running_cluster(u
     folder, file = used_cluster.folder, tmp_path / "before.jsonl"
     values = {b"u/%d" % n: bytes([n, 255]) for n in range(150)} | {b"u/\xff": b"a\nb", b"u/t": b"0x00", b"u/z": b"\0"}
     with shardkv.connect_sync(folder) as kv:
-        kv.put_many(values | {b"{many}%d" % n: b"" for n in range(MAX_COPY_ROWS + 1)}, check=True)
+        kv.put_many(values | {b"{many}%d" % n: b"" for n in range(MAX_SHARD_PAGE_ROWS + 1)}, check=True)
         with kv.lock("u/lock", ttl=600):
             holder = kv.get("u/lock").value
         kv.put("u/lock", holder, ttl=600)  # as if it were still held

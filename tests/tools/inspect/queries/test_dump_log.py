@@ -187,16 +187,16 @@ def test_a_condition_that_is_none_is_a_usage_error(peer: Path, options: list[str
 def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     last = 5 * ENTRIES_PER_BLOCK + 3
     peer = PeerBuilder(0, [made(index) for index in range(2, last + 1)], commit=last).write(tmp_path)
-    alone = list(reader.log_lines(peer, "jsonl"))
+    alone = list(reader.read_log_text_blocks(peer, "jsonl"))
     monkeypatch.setattr(reader, "SINGLE_READER_MAX_ENTRIES", 0)
     monkeypatch.setattr(reader.os, "cpu_count", lambda: 3)
-    together = list(reader.log_lines(peer, "jsonl"))
+    together = list(reader.read_log_text_blocks(peer, "jsonl"))
     assert together == alone and sum(len(block["text"].splitlines()) for block in together) == last
     assert together[-1]["through"] == together[-1]["last"] == last
     damage_record(peer, "log", "entries", (2 * ENTRIES_PER_BLOCK + 5).to_bytes(8, "big"))
     told = []
     with pytest.raises(reader.Unreadable, match=f"entry {2 * ENTRIES_PER_BLOCK + 5} cannot be read: its checksum"):
-        for block in reader.log_lines(peer, "jsonl"):
+        for block in reader.read_log_text_blocks(peer, "jsonl"):
             told += [json.loads(line)["index"] for line in block["text"].splitlines()]
     assert told == [index for index in range(1, last + 1) if index != 2 * ENTRIES_PER_BLOCK + 5], "all but this one"
 
@@ -204,7 +204,7 @@ def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeyp
 def test_a_block_of_large_values_comes_in_parts(tmp_path: Path) -> None:
     big = [Entry(LogId(2, i), EntryKind.COMMAND, bytes(1 << 20), 1) for i in range(2, 8)]
     peer = PeerBuilder(0, big, commit=7).write(tmp_path)
-    found = list(reader.log_lines(peer, "jsonl", raw=True))
+    found = list(reader.read_log_text_blocks(peer, "jsonl", raw=True))
     lines = [block["text"].splitlines() for block in found]
     assert [len(some) for some in lines] == [2, 1, 1, 1, 1, 1, 0]
     assert [json.loads(line)["index"] for some in lines for line in some] == list(range(1, 8))

@@ -27,7 +27,7 @@ from shardkv.tools.inspect.copies.export import export_peer
 from shardkv.tools.inspect.disk import stored_state
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.queries.state_at_index import ReplayTarget, open_replayed_state
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from tests.tools.inspect.helpers import run, tamper_with_row
 from tests.tools.inspect.modelled_peer import TABLES, ModelledLog, make_modelled_log
 from tests.tools.inspect.peer_builder import MEMBERS, PeerBuilder
@@ -187,7 +187,7 @@ def test_a_whole_state_that_is_wrong_is_found_by_its_hash(past: ModelledLog, tmp
     with SlotEngine(state, GroupMachine().tables, 0).write() as txn:
         write_applied(txn, past.id_at(APPLIED - 1), MEMBERS, read_applied(txn)[2])  # one too few
     state.close()
-    assert not findings([directory])
+    assert not problem_texts_by_place([directory])
     code, (row,), _ = replay(directory, "--to-index", "applied")
     assert code == 1 and any("the log gives the state" in finding for finding in row["findings"])
 

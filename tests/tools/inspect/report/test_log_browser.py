@@ -14,7 +14,7 @@ from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.tools.inspect.report import log_excerpt
 from shardkv.tools.inspect.text.formatting import format_multiline
 from shardkv.wire import protocol as p
-from shardkv.wire.shard_copy import summary_without_source
+from shardkv.wire.shard_copy import new_empty_shard_summary
 from tests.support.chromium import Tab, chromium
 from tests.support.disks import put_current_config, put_next_config
 from tests.tools.inspect.helpers import browser_data, read_in_process, run
@@ -23,7 +23,7 @@ from tests.tools.inspect.modelled_peer import make_modelled_log
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 
 EVIL = "</script><img/onerror=alert(1)>"
-INSTALL = command(2, 2, p.Install(0, 1, summary_without_source(1)))
+INSTALL = command(2, 2, p.Install(0, 1, new_empty_shard_summary(1)))
 
 
 def page_of(folder: Path, *options: str) -> Path:

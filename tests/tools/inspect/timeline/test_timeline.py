@@ -15,11 +15,11 @@ import pytest
 
 from shardkv import disks
 from shardkv.raftlog.journal_lines import (
-    CAUGHT_UP,
-    DROPPED_ENTRIES,
-    LAST_HEARTBEAT_ANSWER,
+    CAUGHT_UP_LINE,
+    DROPPED_ENTRIES_LINE,
+    LAST_HEARTBEAT_ANSWER_LINE,
     LAST_HEARTBEAT_SENT_LINE,
-    PEER_UNREACHABLE,
+    PEER_UNREACHABLE_LINE,
 )
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import Failure
@@ -28,7 +28,7 @@ from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.report.shiviz import HostEvent, order_with_vector_clocks
-from shardkv.tools.inspect.report.timeline_page import page
+from shardkv.tools.inspect.report.timeline_page import build_timeline_page
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.wire.protocol import Freeze
 from tests.tools.inspect.helpers import read_in_process, run
@@ -172,10 +172,10 @@ def first_crash(folder: Path, *journals: list) -> disks.Event:
 @pytest.mark.parametrize(
     ("lines", "since_ms", "likely_ms"),
     [
-        ([LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 59_500), PEER_UNREACHABLE], 59_500, NOON_MS + 60_000),
+        ([LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 59_500), PEER_UNREACHABLE_LINE], 59_500, NOON_MS + 60_000),
         ([LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 7000)], 7000, None),
         ([LAST_HEARTBEAT_SENT_LINE.format(NOON_MS + 99_000)], 60_000, None),
-        ([LAST_HEARTBEAT_ANSWER.format(77, NOON_MS + 59_000)], 55_000, None),
+        ([LAST_HEARTBEAT_ANSWER_LINE.format(77, NOON_MS + 59_000)], 55_000, None),
         ([], 55_000, None),
     ],
     ids=["killed", "the follower was paused", "the group's time is ahead", "of another disk", "an older release"],
@@ -262,7 +262,7 @@ def test_the_page_follows_a_crash_to_the_end_of_its_recovery(tmp_path: Path) -> 
     ]
     journal += [
         journal_record(950, name, 3, 1, boot=2)
-        for name in ("follow", DROPPED_ENTRIES.format(7, 8), CAUGHT_UP.format(9), "stop")
+        for name in ("follow", DROPPED_ENTRIES_LINE.format(7, 8), CAUGHT_UP_LINE.format(9), "stop")
     ]
     table = html(tmp_path, PeerBuilder(0, LOG, 8, journal=journal).write(tmp_path)).partition("Crashes and recoveries")[
         2
@@ -293,7 +293,7 @@ def test_the_page_of_a_large_log_is_small() -> None:
     traces = [PeerTrace(PeerSummary.from_row(head | {"name": f"server-1-{n}"}), journal, runs) for n in range(3)]
     shards = [1 + shard % 2 for shard in range(1000)]
     config = Configuration(1, 1, 2, "", None, None, "log", True, {}, shards)
-    text = page(traces, timeline_events(traces[:1]), [config] * 1000).html()
+    text = build_timeline_page(traces, timeline_events(traces[:1]), [config] * 1000).html()
     assert len(text.encode()) < 2_000_000
     cells = [
         span.text

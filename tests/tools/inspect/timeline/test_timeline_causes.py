@@ -8,7 +8,12 @@ import trio
 
 from shardkv.ctrler.methods import METHODS, ControllerMethod
 from shardkv.peer.change_authors import CHANGE_DESCRIBER_BY_METHOD
-from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD, PAUSED_LINE_PREFIX, REPEATED_COMPACTION_PREFIX, Cause
+from shardkv.raftlog.journal_lines import (
+    NO_MAJORITY_HEARD_LINE,
+    PAUSED_LINE_PREFIX,
+    REPEATED_COMPACTION_PREFIX,
+    ElectionCause,
+)
 from shardkv.testing import ProcessCluster
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
@@ -109,11 +114,11 @@ def two_leaders(folder, old_end, cause=()):
     ("lines", "cause", "words"),
     [
         (
-            [f"{PAUSED_LINE_PREFIX}2900", NO_MAJORITY_HEARD],
+            [f"{PAUSED_LINE_PREFIX}2900", NO_MAJORITY_HEARD_LINE],
             "paused",
             "was paused, and another leader was elected meanwhile",
         ),
-        ([NO_MAJORITY_HEARD], "cut-off", "was cut off, and another leader was elected meanwhile"),
+        ([NO_MAJORITY_HEARD_LINE], "cut-off", "was cut off, and another leader was elected meanwhile"),
         ([], None, "did not notice at once that another leader was elected; its journal does not say why"),
     ],
 )
@@ -137,14 +142,14 @@ def test_a_leader_that_outlasts_its_successors_election_is_explained_and_not_dra
     [
         (
             [
-                journal_record(400, NO_MAJORITY_HEARD, 2),
+                journal_record(400, NO_MAJORITY_HEARD_LINE, 2),
                 journal_record(400, "follow", 2),
                 journal_record(495, "vote", 3, 1),
             ],
             [],
         ),
         ([journal_record(510, "follow", 3)], []),
-        ([journal_record(900, "follow", 3)], [journal_record(490, Cause.HAND_OVER, 3, 0)]),
+        ([journal_record(900, "follow", 3)], [journal_record(490, ElectionCause.HAND_OVER, 3, 0)]),
         ([journal_record(3000, "start", 2, boot=2)], []),
     ],
     ids=["stepped down, and voted", "heard of it at once", "handed over, with a clock that is ahead", "crashed"],

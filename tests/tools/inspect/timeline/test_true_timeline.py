@@ -10,7 +10,7 @@ import pytest
 from shardkv import disks
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.inspect.incidents import collect, commit_gaps, crash_causes, outages
-from shardkv.tools.inspect.report.timeline_page import page
+from shardkv.tools.inspect.report.timeline_page import build_timeline_page
 from shardkv.tools.inspect.timeline import merge_events
 from shardkv.tools.inspect.timeline.peer_runs import _LifeEvidence
 from shardkv.tools.inspect.verdict.run_checks import judge
@@ -49,7 +49,7 @@ def compare(history):
     assert not [event for event in found if event.kind in ("clock", "journal", "error")]
     check_configurations(history, found)
     check_order(history, found)
-    check_chart(history, page(traces, merge_events.timeline_events(traces, old), [], old=old).blocks[0])
+    check_chart(history, build_timeline_page(traces, merge_events.timeline_events(traces, old), [], old=old).blocks[0])
 
 
 def check_outages(history, listed):
@@ -267,12 +267,12 @@ def test_the_comparison_finds_invented_and_missed_outages(tmp_path, monkeypatch)
         (outages, "MIN_OUTAGE_MS", 60_000, "an outage is missed"),
         (
             commit_gaps,
-            "_leader_step_down",
+            "_when_leader_stopped_leading",
             lambda term, _: commit_gaps._OutageStart(term.lines[0].time_ms),
             "an outage is invented",
         ),
         (outages, "crash_cause", lambda runs: crash_causes.UNKNOWN_CRASH_CAUSE_TEXT, "the cause is wrong"),
-        (outages, "_names", lambda runs: (), "the peers are wrong"),
+        (outages, "_disk_names", lambda runs: (), "the peers are wrong"),
         (outages, "_unproven_outage", lambda *args: (), "an outage is missed"),
     ):
         with monkeypatch.context() as patch, pytest.raises(AssertionError, match=complaint):

@@ -16,7 +16,7 @@ import trio
 
 from shardkv.errors import KvError
 from shardkv.raftlog.codec import loads
-from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
+from shardkv.raftlog.storage import read_applied, read_entries, read_hard_state, read_log_base
 from shardkv.raftlog.types import EntryKind, VotingMode
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.demos.stories import STORY_NODE_LIMITS, isolate_peer, put_keys
@@ -157,8 +157,8 @@ class _FaultScript:
         log, state = (MemoryEngine(self.world._disks[name, kind].copy()) for kind in ("log", "state"))
         with log.read() as txn, state.read() as meta:
             hard, base, entries, applied = (
-                read_hard(txn),
-                read_base(txn)[0],
+                read_hard_state(txn),
+                read_log_base(txn)[0],
                 list(read_entries(txn)),
                 read_applied(meta)[0],
             )

@@ -28,7 +28,7 @@ from shardkv.places import peer_name
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import BackupReader, Header
 from shardkv.tools.backup.floor import min_config_num_for_change_counter, version_floor_for_restore
-from shardkv.tools.backup.restore import Installer, announce_restore, first_config, publish_config
+from shardkv.tools.backup.restore import ShardInstaller, announce_restore, first_config, publish_config
 from shardkv.tools.backup.source import FrozenGroupStandIn
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.backup.take import ClusterBackup
@@ -269,7 +269,7 @@ class _Operator:
         await announce_restore(controller, "the backup", groups)
         targets = {gid: GroupCaller(site._rpc, gid, at, rng=self.rng) for gid, at in groups.items()}
         await self.until_killed(
-            killed, 0.1, partial(Installer(config).install_all, FrozenGroupStandIn(keys, floor), targets)
+            killed, 0.1, partial(ShardInstaller(config).install_all, FrozenGroupStandIn(keys, floor), targets)
         )
         if killed:
             self.truth.waits, self.truth.faults = "restore", {"unfinished"}
@@ -335,7 +335,10 @@ class _Operator:
         plan = await recovery.plan()
         await self.until_killed(killed, 0.25, partial(recovery.carry_out, plan, site.addresses(to)))
         await trio.sleep(REST_S * killed)
-        config, retired = await site.controller_client().query(), (await api.repairs(site.controller_client(), None))[1]
+        config, retired = (
+            await site.controller_client().query(),
+            (await api.fetch_repairs(site.controller_client(), None))[1],
+        )
         if group._gid not in config.groups:
             truth.lose(truth.since(first, shards, len(config.shards)), kept=bool(set(holders) - self.wiped))
             truth.accepted = True

@@ -21,7 +21,7 @@ from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u16
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.inspect.checks.findings import Kind
+from shardkv.tools.inspect.checks.findings import FindingKind
 from shardkv.tools.inspect.report.verdict_text import headline
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.user_files import read_toml
@@ -67,7 +67,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdviceClus
 
 
 def test_the_advice_of_each_kind_is_tried() -> None:
-    assert sorted([*TRIED, *WITHOUT_A_COMMAND]) == sorted(get_args(Kind))
+    assert sorted([*TRIED, *WITHOUT_A_COMMAND]) == sorted(get_args(FindingKind))
 
 
 # --- one peer --------------------------------------------------------------------------------------------------------

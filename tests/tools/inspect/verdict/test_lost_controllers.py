@@ -25,7 +25,7 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import PeerProcess, child_environment
-from shardkv.tools.cluster.remote.unfinished import Situation, pending_operator_steps
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation, pending_operator_steps
 from shardkv.tools.inspect.checks.peer_findings import group_without_usable_state
 from shardkv.tools.inspect.cluster.event_log import MAX_ERROR_TEXT_CHARS, read_event_log
 from tests.support.backups import backup_bytes
@@ -326,7 +326,7 @@ def test_an_error_counts_only_until_the_files_change(tmp_path, after_ms, error):
 
 def test_a_refused_directory_with_a_log_stays_a_source_of_a_recovery():
     one, name = frozenset({1}), "server-1-0"
-    now = Situation(local=True, members=one, down=one, on_disk={name: Path(name)}, refused=frozenset({name}))
+    now = ClusterSituation(local=True, members=one, down=one, on_disk={name: Path(name)}, refused=frozenset({name}))
     (step,) = pending_operator_steps(now)
     assert f"--from {name}" in step.advice and "--empty" not in step.text and "a backup instead" in step.text
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from shardkv.raftlog.recovery import recover
-from shardkv.raftlog.storage import write_hard
+from shardkv.raftlog.storage import write_hard_state
 from shardkv.raftlog.types import LogId, Member, VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.testing import Simulation, start_cluster
@@ -39,13 +39,13 @@ def empty_entries(initial, log):
 
 def vote_not_stored(initial, log):
     with log.write() as txn:
-        write_hard(txn, replace(initial.hard, vote=None))
+        write_hard_state(txn, replace(initial.hard, vote=None))
     return initial
 
 
 def promise_forgotten(initial, log):
     with log.write() as txn:
-        write_hard(txn, hard := replace(initial.hard, mode=VotingMode.VOTER))
+        write_hard_state(txn, hard := replace(initial.hard, mode=VotingMode.VOTER))
     return replace(initial, hard=hard)
 
 

@@ -189,7 +189,7 @@ def test_short_writes_that_cannot_be_made_are_not_called_all(sweep, monkeypatch)
     monkeypatch.setattr(seccomp.InterceptedCall, "duplicate_fd", forbidden)
     assert (
         sweep(*save_and_load_case(rename), kinds="disk-full")
-        == f"disk-full: 4 runs; not tried: {injector.NO_SHORT_WRITES_REMARK}"
+        == f"disk-full: 4 runs; not tried: {injector.GAP_SHORT_WRITES}"
     )
 
 

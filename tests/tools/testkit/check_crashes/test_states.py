@@ -14,7 +14,7 @@ import pytest
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes.forks import ForkRunner
 from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, PowerCutReplay
-from shardkv.tools.testkit.check_crashes.strace_parser import READY_MARK, TraceParser
+from shardkv.tools.testkit.check_crashes.strace_parser import FAULTS_BEGIN_MARK, TraceParser
 from shardkv.tools.testkit.powercut.disk import BEGIN, END, NameChanges, NewNode, ProgramOutputMark, Step, Sync, Write
 from tests.support.pages import ROOT
 from tests.tools.testkit.check_crashes.corpus import CASES, sync
@@ -56,7 +56,7 @@ def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatc
 )
 def test_a_sync_does_not_cover_a_call_that_is_made_while_it_runs(node, late, left):
     actions = [
-        ProgramOutputMark(READY_MARK),
+        ProgramOutputMark(FAULTS_BEGIN_MARK),
         NewNode(1, False),
         NameChanges(0, (("f", 1),)),
         Sync(0),

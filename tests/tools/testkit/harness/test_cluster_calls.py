@@ -134,8 +134,8 @@ def test_peers_are_added_at_once_and_after_a_call_that_has_failed(shardkv_sim):
 def test_the_last_delay_of_a_link_counts_and_faults_end_with_the_lock_of_their_test(tmp_path, monkeypatch):
     for name in ("LINK_FAULT_RULES", "FAILPOINT_OBSERVERS", "NODE_STARTED_HOOKS", "SIMULATED_DISK_FULL_CHECKS"):
         monkeypatch.setattr(cut_file, name, [])
-    file = cut_file.CutFile(tmp_path)
-    cuts = cut_file.Cuts(delays=[(A, B, 0.2), (A, B, 0.1), (B, A, inf), (B, A, 0.1)])
+    file = cut_file.FaultFileWriter(tmp_path)
+    cuts = cut_file.NetworkFaults(delays=[(A, B, 0.2), (A, B, 0.1), (B, A, inf), (B, A, 0.1)])
     file.write(cuts, {A: cut_file.DiskFaults(is_full=True)}, {})
     assert cut_file.obey_fault_file(tmp_path, A, print)
     (rule,), (seems_full,) = cut_file.LINK_FAULT_RULES, cut_file.SIMULATED_DISK_FULL_CHECKS

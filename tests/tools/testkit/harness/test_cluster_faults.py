@@ -187,8 +187,8 @@ async def test_a_real_peer_that_is_added_later_obeys_cuts(shardkv_cluster):
 
 def test_cuts_of_a_test_that_is_gone_are_not_obeyed(tmp_path):
     (tmp_path / "tested").mkdir()
-    cuts = cut_file.CutFile(tmp_path / "tested")
-    cuts.write(cut_file.Cuts([A]), {A: cut_file.DiskFaults(1.0, True, True)}, {})
+    cuts = cut_file.FaultFileWriter(tmp_path / "tested")
+    cuts.write(cut_file.NetworkFaults([A]), {A: cut_file.DiskFaults(1.0, True, True)}, {})
     shutil.copytree(tmp_path / "tested", tmp_path / "left")
     cuts.close()
     assert not cut_file.obey_fault_file(tmp_path / "left", A, print)

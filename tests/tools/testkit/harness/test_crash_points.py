@@ -27,12 +27,12 @@ from shardkv.testing import (
     inject_faults,
     start_cluster,
 )
-from shardkv.tools.cluster.remote.peer_calls import network, set_and_list_failpoints
-from shardkv.tools.inspect.cluster.reader_client import log_lines
-from shardkv.tools.inspect.verdict.run_checks import findings
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, set_and_list_failpoints
+from shardkv.tools.inspect.cluster.reader_client import read_log_text_blocks
+from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
-from shardkv.tools.testkit.sim_cluster.crash_points import watching_points
+from shardkv.tools.testkit.sim_cluster.crash_points import watch_named_points
 from tests.reference import points_page
 
 LAYOUT: dict[str, Any] = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 4}
@@ -233,7 +233,7 @@ def test_snapshots_on_demand_with_simple_peers() -> None:
 async def test_snapshots_on_demand(shardkv_both: ClusterFactory) -> None:
     async with shardkv_both(**LAYOUT | {"ctrl_peers": 3}) as cluster:
         await snapshots(cluster)
-    assert not any(findings(peer_directories((await cluster.disks()).directory)).values())
+    assert not any(problem_texts_by_place(peer_directories((await cluster.disks()).directory)).values())
 
 
 def test_a_running_follower_that_is_behind_compacts_its_own_log(shardkv_sim: Simulation) -> None:
@@ -257,7 +257,7 @@ def test_inspect_explains_the_empty_entry() -> None:
         return await cluster.disk(ONLY)
 
     disk = Simulation(1, 60)(body)
-    assert "a snapshot was requested" in "".join(block["text"] for block in log_lines(disk.directory))
+    assert "a snapshot was requested" in "".join(block["text"] for block in read_log_text_blocks(disk.directory))
     assert [entry.kind for entry in disk.entries(3) if not entry.operations] == ["command"]
 
 
@@ -273,7 +273,7 @@ def test_snapshots_on_demand_lose_nothing_under_faults(shardkv_sim: Simulation) 
                     await cluster.snapshot(1, 0.3)
                 await trio.sleep(0.2)
 
-        with watching_points(cluster.group(1), lambda peer, point: compactions.append(point == "compact.done")):
+        with watch_named_points(cluster.group(1), lambda peer, point: compactions.append(point == "compact.done")):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(inject_faults, cluster.group(1), 5)
                 nursery.start_soon(keep_compacting)
@@ -322,7 +322,7 @@ def test_real_and_simulated_controllers_reach_the_same_points(tmp_path: Path, mo
         for key in KEYS:
             await kv.put(key, b"")
         await cluster.kill(ONLY)
-        with watching_points(cluster.group(0), lambda peer, point: simulated.add(point)):
+        with watch_named_points(cluster.group(0), lambda peer, point: simulated.add(point)):
             await cluster.start(ONLY)
             await a_life(cluster)
             await trio.sleep(5)
@@ -339,7 +339,7 @@ def test_real_and_simulated_controllers_reach_the_same_points(tmp_path: Path, mo
             await cluster.start(ONLY)
             await a_life(cluster)
             manifest = cluster._local.manifest
-            async with network(manifest.cluster, manifest.token) as rpc:
+            async with open_rpc_client(manifest.cluster, manifest.token) as rpc:
                 with trio.move_on_after(30):  # the snapshot is written later
                     while not real >= simulated:
                         rows = await set_and_list_failpoints(rpc, cluster.controllers[0], [], 10)

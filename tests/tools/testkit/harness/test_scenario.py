@@ -5,7 +5,7 @@ import inspect
 import pytest
 
 from shardkv.tools.common.failed_test import FailedTest
-from shardkv.tools.common.failure_page import FailureMoment, show_failure
+from shardkv.tools.common.failure_page import FailureMoment, page_with_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.testkit.harness.fault_log import TimedLines
 from shardkv.tools.testkit.harness.scenario import page_steps_from_fault_log
@@ -20,7 +20,7 @@ def card_after(*calls, source="test_a.py:1"):
     lines.sources = ["" if isinstance(call, str) else call[1] for call in calls]
     test = FailedTest("test_a", "AssertionError", "wrong", "pytest", source)
     return (
-        show_failure(Page("", []), test, "", page_steps_from_fault_log(lines), FailureMoment(1000 * len(calls)))
+        page_with_failure(Page("", []), test, "", page_steps_from_fault_log(lines), FailureMoment(1000 * len(calls)))
         .incidents[0]
         .text
     )

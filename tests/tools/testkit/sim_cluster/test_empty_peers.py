@@ -20,7 +20,7 @@ from shardkv.tools.cluster.remote import survey
 from shardkv.tools.cluster.remote.health import Health
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
-from shardkv.tools.cluster.remote.unfinished import Situation
+from shardkv.tools.cluster.remote.unfinished import ClusterSituation
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -96,7 +96,7 @@ async def status(cluster: SimCluster, seeds: Iterable[str] = ()) -> Health:
     host = cluster._client_host()
     host.role = Role.ADMIN
     known = KnownPeers([*seeds] or cluster.controllers)
-    return await survey._poll_until_settled(RunningCluster(cluster._world.net.rpc(host), known), Situation())
+    return await survey._poll_until_settled(RunningCluster(cluster._world.net.rpc(host), known), ClusterSituation())
 
 
 async def read(cluster: SimCluster) -> bytes | str:
@@ -150,7 +150,7 @@ async def the_controllers_are_lost(cluster: SimCluster) -> None:
     controllers = cluster.store
     assert isinstance(controllers, SimGroup)
     async with emptied(controllers, controllers.names, found="cluster", heal=True):
-        await trio.sleep(empty_peer.LISTEN_FOR_GROUPS_S + 2)
+        await trio.sleep(empty_peer.OLD_GROUP_CONTACT_WAIT_S + 2)
         assert not controllers.peers, "it has made a disk"
         health = await status(cluster, cluster.group(1)._addresses)
         assert "group 1 has had shards" in health.empty["server-0-0"]
@@ -188,7 +188,7 @@ def test_a_first_start_in_any_order_makes_a_configuration_only_if_asked(seed: in
                 nursery.start_soon(partial(start_empty, group, peer, found=found, heal=True))
                 await trio.sleep(rng.choice((0, 0.01, 1)) * rng.random())
         await cluster.group(1).wait_leader()
-        await trio.sleep(empty_peer.LISTEN_FOR_GROUPS_S + 3)
+        await trio.sleep(empty_peer.OLD_GROUP_CONTACT_WAIT_S + 3)
         assert await read(cluster) == ("served as empty" if found == "cluster" else "unavailable")
 
     simulate(body, seed=seed, tcp=True, limit_s=120)
@@ -424,10 +424,10 @@ async def heals_without_its_group(rpc, settings, waiting):
 @pytest.mark.parametrize(
     ("name", "broken", "story"),
     [
-        ("_decide_how_to_create_data", founds_unasked, all_is_lost),
+        ("_try_to_found_heal_or_join", founds_unasked, all_is_lost),
         ("_require_unused_gid", asks_nobody, STORIES["all"]),
         ("_require_no_group_had_shards", asks_nobody, the_controllers_are_lost),
-        ("_require_own_address", asks_nobody, the_options_are_copied),
+        ("_require_address_reaches_self", asks_nobody, the_options_are_copied),
         ("_replace_lost_disk", heals_without_its_group, only_one_has_the_write),
     ],
 )

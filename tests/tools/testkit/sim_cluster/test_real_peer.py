@@ -12,7 +12,7 @@ from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.testing import SimpleMachine
 from shardkv.tools.legacy.sim import GroupClient as OldClient
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
-from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, watching_points
+from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, watch_named_points
 from shardkv.tools.testkit.sim_cluster.group import start_group
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -100,7 +100,7 @@ def test_a_crash_while_it_reopens_its_disk_ends_the_peer(point: str, starts_reco
                 world._after_crash(down_s, group.start)  # as a sweep does
             trap.on_point_reached(peer, reached)
 
-        with watching_points(group, seen):
+        with watch_named_points(group, seen):
             old.node.fatal(CorruptRecord("meta", b"applied", "a bit has flipped"))
             await trio.sleep(3)
         new = group.peers[0]

@@ -18,7 +18,7 @@ from shardkv.testing import ProcessGroup, Simulation, start_group
 from shardkv.tools.chaos.load import LoadClient, MachineClient, Meter
 from shardkv.tools.testkit.state_machines.client import CommandClient
 from shardkv.wire.codes import Code
-from shardkv.wire.limits import COMMAND_BYTES_MAX
+from shardkv.wire.limits import MAX_ENCODED_COMMAND_BYTES
 from tests.support.machines import Bank
 
 
@@ -72,7 +72,7 @@ async def test_with_real_peers(tmp_path: Path) -> None:
     async with ProcessGroup(tmp_path, Bank) as group, TcpRpcClient(token=find_token()) as rpc:
         client = CommandClient(rpc, group.controllers, Random(1))
         with pytest.raises(Unavailable, match="at most"):
-            await client.once(bytes(COMMAND_BYTES_MAX + 1))
+            await client.once(bytes(MAX_ENCODED_COMMAND_BYTES + 1))
         with trio.fail_after(60):
             await use(client, lambda: [group.pause(name) for name in group.addresses()])
 

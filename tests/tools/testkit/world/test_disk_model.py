@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from shardkv.tools.testkit.world.disk.model import KEEP_ALL, DirectoryTree, File, NameChange
-from shardkv.tools.testkit.world.disk.states import DiskStates, UnsyncedChanges
+from shardkv.tools.testkit.world.disk.states import DiskCrashStates, UnsyncedChanges
 
 
 def replaced(*, synced: bool) -> DirectoryTree:
@@ -25,7 +25,7 @@ def replaced(*, synced: bool) -> DirectoryTree:
 
 def after_each_power_cut(*, synced: bool) -> set[bytes]:
     found, rng = set(), Random(1)
-    for _, state in DiskStates(UnsyncedChanges(replaced(synced=synced)), rng):
+    for _, state in DiskCrashStates(UnsyncedChanges(replaced(synced=synced)), rng):
         names = replaced(synced=synced)
         left = UnsyncedChanges(names).surviving_content(state)
         names.crash(rng, KEEP_ALL, state.lost)

@@ -20,7 +20,7 @@ import lmdb
 import pytest
 
 from shardkv.testing import NotSimulated, check_crashes
-from shardkv.tools.testkit.world.base.module_state import ModuleState
+from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher
 
 NOTE = Path("note")
 sweep_of = partial(check_crashes, setup=lambda: NOTE.write_text("old"), check=lambda: bool(NOTE.read_text()))
@@ -272,11 +272,11 @@ def save_of(source, **variables):
 
 @pytest.mark.medium
 def test_objects_that_many_variables_reach_are_compared_once_and_in_one_run(monkeypatch) -> None:
-    registry, parts, visits = [[] for _ in range(3000)], ModuleState._summary_and_children, []
+    registry, parts, visits = [[] for _ in range(3000)], ModuleStateWatcher._summary_and_children, []
     fields = {f"field{n}": [registry] for n in range(30)}
     save = save_of(f"def save(): put('new'); return {', '.join(fields)}", **fields)
     monkeypatch.setattr(
-        ModuleState, "_summary_and_children", lambda self, thing: visits.append(id(thing)) or parts(self, thing)
+        ModuleStateWatcher, "_summary_and_children", lambda self, thing: visits.append(id(thing)) or parts(self, thing)
     )
     assert ", all 11 " in sweep_of(save)
     assert visits.count(id(registry)) == 3

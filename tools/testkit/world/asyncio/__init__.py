@@ -1,4 +1,5 @@
-"""Support for simulated hosts with `backend="asyncio"`. These modules use only a host's `HostCoreState` and `Ports`.
+"""Support for simulated hosts with `backend="asyncio"`. These modules use only a host's `HostCoreState` and
+`HostNetworkStack`.
 
 process    runs the loop in one Trio task, and ends it
 loop       the event loop that programs see

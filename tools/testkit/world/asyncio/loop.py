@@ -22,11 +22,11 @@ from shardkv.tools.testkit.world.asyncio import internals
 from shardkv.tools.testkit.world.asyncio.patches import USE_HOST_LOOP_HINT, all_host_loops, seeded_hash
 from shardkv.tools.testkit.world.asyncio.selector import Selector
 from shardkv.tools.testkit.world.asyncio.threads import SimThreadPool, resolve_future
-from shardkv.tools.testkit.world.base.current import HOST, active, refuse
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST, active, refuse
 from shardkv.tools.testkit.world.base.patches import NO_PROCESSES_HINT
 from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.tasks import hide_current_task
-from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack
 
 Args = TypeVarTuple("Args")
 
@@ -59,7 +59,7 @@ class Future(_SeededFutureMixin, asyncio.Future[Any]):
     """An `asyncio.Future` whose hash comes from the world's seed, so that sets of futures have a reproducible order."""
 
 
-def _refusing_method(what: str, instead: str) -> Any:
+def _make_refusing_method(what: str, instead: str) -> Any:
     def method(*args: object, **options: object) -> NoReturn:
         __tracebackhide__ = True
         raise refuse(what, instead)
@@ -73,7 +73,7 @@ class Loop(internals.SteppedLoop):
     def __init__(self, host: HostCoreState, life: int, threads: trio.Nursery) -> None:
         self.host, self._threads = host, threads
         self.rng, self.hashes = (host.simulation.rng(what, host.name, life) for what in ("asyncio", "hashes"))
-        self.selector = Selector(host.part(Ports).net._sockets, self.rng, self._wake)
+        self.selector = Selector(host.part(HostNetworkStack).net._sockets, self.rng, self._wake)
         super().__init__(self.selector)
         self.sleep: trio.CancelScope | None = None
         """The cancel scope in which the idle loop waits, or None if it is not waiting. Cancelling it wakes the loop."""
@@ -95,10 +95,12 @@ class Loop(internals.SteppedLoop):
 
     # --- for programs: see `asyncio.AbstractEventLoop` ---------------------------------------------------------------
 
-    run_forever = run_until_complete = stop = _refusing_method("running or stopping the event loop", USE_HOST_LOOP_HINT)
-    subprocess_exec = subprocess_shell = _refusing_method("a subprocess", NO_PROCESSES_HINT)
-    create_unix_connection = create_unix_server = _refusing_method("a Unix socket", "use TCP or UDP")
-    connect_read_pipe = connect_write_pipe = _refusing_method("a pipe in asyncio", "use socket.socketpair")
+    run_forever = run_until_complete = stop = _make_refusing_method(
+        "running or stopping the event loop", USE_HOST_LOOP_HINT
+    )
+    subprocess_exec = subprocess_shell = _make_refusing_method("a subprocess", NO_PROCESSES_HINT)
+    create_unix_connection = create_unix_server = _make_refusing_method("a Unix socket", "use TCP or UDP")
+    connect_read_pipe = connect_write_pipe = _make_refusing_method("a pipe in asyncio", "use socket.socketpair")
 
     def is_running(self) -> bool:
         """Return True until the loop is closed, even while another host is running."""
@@ -232,8 +234,8 @@ class Loop(internals.SteppedLoop):
         if (handle := self.due.popleft()).cancelled():
             return
         callback, context, run = internals.unpack_handle(handle)
-        if context.get(HOST) is not self.host:  # uvicorn starts tasks in an empty context
-            context.run(HOST.set, self.host)
+        if context.get(CURRENT_HOST) is not self.host:  # uvicorn starts tasks in an empty context
+            context.run(CURRENT_HOST.set, self.host)
         run()
         if isinstance(task := getattr(callback, "__self__", None), asyncio.Task) and task.done():
             self.contexts.pop(task, None)

@@ -69,8 +69,14 @@ def seeded_hash(self: object) -> int:
     return _seeded_hashes_by_object_id[key][0]
 
 
-for _class in (asyncio.StreamWriter, asyncio.Queue, asyncio.Event, asyncio.BaseProtocol, asyncio.BaseTransport):
-    patch_class_attribute(_class, "__hash__", seeded_hash)
+for _class_needing_seeded_hash in (
+    asyncio.StreamWriter,
+    asyncio.Queue,
+    asyncio.Event,
+    asyncio.BaseProtocol,
+    asyncio.BaseTransport,
+):
+    patch_class_attribute(_class_needing_seeded_hash, "__hash__", seeded_hash)
 
 
 def _dispatch_by_backend(real: Callable[..., Any], stand_in: Callable[..., Any]) -> Callable[..., Any]:
@@ -128,7 +134,7 @@ def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real
 
 all_host_loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 """The event loops of all asyncio hosts, oldest first, as a weak ordered set."""
-_real_shutdown = ThreadPoolExecutor.shutdown
+_real_executor_shutdown = ThreadPoolExecutor.shutdown
 
 
 def _shutdown_executor(executor: ThreadPoolExecutor, wait: bool = True, *, cancel_futures: bool = False) -> None:
@@ -137,7 +143,7 @@ def _shutdown_executor(executor: ThreadPoolExecutor, wait: bool = True, *, cance
     A call from a host affects only that host's pool. A call from the test affects the pools of all hosts.
     """
     __tracebackhide__ = True
-    _real_shutdown(executor, wait, cancel_futures=cancel_futures)
+    _real_executor_shutdown(executor, wait, cancel_futures=cancel_futures)
     for loop in [] if active.dying else list(all_host_loops):
         host, pool = loop.host, loop.pools.get(executor)
         if pool is not None and host.loop is loop and host_or_none() in (host, host.simulation.test_host):

@@ -182,7 +182,7 @@ class HostLoopDriver:
                 for generator in list(loop.generators):
                     with suppress(BaseException):  # tidy: however it ended, it is dead
                         (closing := generator.athrow(HostDown())).send(None)
-                        _unwind(closing)
+                        _unwind_coroutine(closing)
             loop.abandon()
             loop.selector.close()
             loop.contexts.clear()
@@ -196,12 +196,12 @@ class HostLoopDriver:
             ended.update(left)
             for task in left:
                 with as_current_task(task):
-                    if not self.loop.contexts.get(task, copy_context()).run(_unwind, task.get_coro()):
+                    if not self.loop.contexts.get(task, copy_context()).run(_unwind_coroutine, task.get_coro()):
                         text = f"a task was to end with {self._host.name}, but it catches BaseException and goes on"
                         self._host.simulation.fail(UnkillableTask(text))
 
 
-def _unwind(coroutine: Any) -> bool:
+def _unwind_coroutine(coroutine: Any) -> bool:
     """Throw `HostDown` into `coroutine` at each await until it ends. Return False if it still runs after
     `MAX_AWAITS_WHILE_DYING` tries."""
     with suppress(BaseException):  # tidy: however it ended, it is dead

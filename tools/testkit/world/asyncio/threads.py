@@ -17,7 +17,7 @@ import trio
 from outcome import Error, Outcome, Value, acapture, capture
 
 from shardkv.tools.testkit.world.asyncio.internals import no_running_loop
-from shardkv.tools.testkit.world.base.current import host_or_none, this_host
+from shardkv.tools.testkit.world.base.current import host_or_none, require_live_host
 from shardkv.tools.testkit.world.base.system import HostCoreState
 
 THREAD_HANDOFF_RANGE_S = (0.00005, 0.001)
@@ -38,7 +38,7 @@ class _RunOnceJob(partial[Any]):
     def __call__(self, /, *args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         if self.result is None:
-            host, self.is_running = this_host(), True
+            host, self.is_running = require_live_host(), True
             self.result = capture(super().__call__)
             self.is_running, self.ends_s = False, host.simulation.clock.now + host.latency.asleep_s
         return copy(self.result).unwrap()
@@ -93,7 +93,7 @@ class SimThreadPool:
             with no_running_loop():
                 Context().run(host.in_context, self._run_now, job, future)
             pace.in_thread, pace.asleep_s, sniffio.thread_local.name = caller
-            this_host()  # a crash may have struck in the job
+            require_live_host()  # a crash may have struck in the job
             heapreplace(free_s, max(job.ends_s, now))
         self._jobs.clear()
         pace.wait_until(max(free_s, default=now))

@@ -13,7 +13,7 @@ from typing import Any
 
 from trio._core._run import GLOBAL_RUN_CONTEXT, CancelScope, CancelStatus, Deadlines
 
-from shardkv.tools.testkit.world.base.current import HOST
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST
 from shardkv.tools.testkit.world.base.system import HostCoreState
 
 
@@ -47,7 +47,7 @@ def _host_of_scope(status: CancelStatus | None) -> HostCoreState | None:
     if status is None:
         return None
     for task in status._tasks:
-        return task.context.get(HOST)
+        return task.context.get(CURRENT_HOST)
     return next((host for child in status._children if (host := _host_of_scope(child))), None)
 
 
@@ -73,7 +73,7 @@ class HostDeadlines(Deadlines):
 
     def add(self, deadline: float, cancel_scope: CancelScope) -> None:
         """Register the `deadline` of `cancel_scope`, which is in the time of the calling host."""
-        self._push(deadline, cancel_scope, HOST.get())
+        self._push(deadline, cancel_scope, CURRENT_HOST.get())
 
     def remove(self, deadline: float, cancel_scope: CancelScope) -> None:
         """Do nothing. The entry is recognized as stale and dropped when it reaches the top of the heap."""
@@ -106,7 +106,7 @@ class HostDeadlines(Deadlines):
         heapify(self._heap)
 
 
-def set_speed(host: HostCoreState, speed: float) -> None:
+def set_clock_speed(host: HostCoreState, speed: float) -> None:
     """Make all clocks of `host` run at `speed` times the world's rate from now on. Call this only while the world
     runs."""
     runner, clock = GLOBAL_RUN_CONTEXT.runner, host.simulation.clock
@@ -114,7 +114,7 @@ def set_speed(host: HostCoreState, speed: float) -> None:
         runner.deadlines = HostDeadlines(runner.deadlines)
 
         def current_time() -> float:
-            asking = HOST.get()
+            asking = CURRENT_HOST.get()
             return clock.now if asking is None or asking.speed is None else asking.speed.to_host_time(clock.now)
 
         clock.current_time = current_time  # type: ignore[method-assign]

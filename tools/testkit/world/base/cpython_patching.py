@@ -50,7 +50,7 @@ def _c_api_function(name: str, result: Any, *arguments: Any) -> Any:
     return ctypes.PYFUNCTYPE(result, *arguments)((name, ctypes.pythonapi))
 
 
-_new_function = _c_api_function("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_p)
+_new_builtin_function = _c_api_function("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_p)
 _incref = _c_api_function("Py_IncRef", None, py_object)
 _decref = _c_api_function("Py_DecRef", None, py_object)
 _type_modified = _c_api_function("PyType_Modified", None, py_object)
@@ -90,7 +90,7 @@ if not (  # the one check of the layout: without it, nothing is written
 def copy_builtin(function: Any) -> Any:
     """Return a copy of the built-in `function` that keeps its real behaviour while the original is redirected."""
     fields = _function_struct(function)
-    return _new_function(fields.definition, fields.owner, fields.module)
+    return _new_builtin_function(fields.definition, fields.owner, fields.module)
 
 
 class BuiltinRedirect:
@@ -122,7 +122,7 @@ class BuiltinRedirect:
         fields.definition, fields.owner, fields.vectorcall = values  # no call in between: no other thread gets a turn
 
 
-def set_in_class(cls: type, name: str, value: Any) -> None:
+def set_builtin_class_attribute(cls: type, name: str, value: Any) -> None:
     """Set the attribute `name` of a class that is implemented in C, for which `setattr` would fail."""
     (space,) = gc.get_referents(vars(cls))
     space[name] = value
@@ -140,7 +140,7 @@ def temporary_metaclass(cls: type, metaclass: type) -> Iterator[None]:
         field.value = before
 
 
-def address_of(buffer: Any) -> int:
+def buffer_address(buffer: Any) -> int:
     """Return the memory address of the bytes of `buffer`, such as a `memoryview`, without reading them."""
     view = (c_void_p * 16)()  # room for a `Py_buffer`, which begins with the address
     _get_buffer(buffer, view, PYBUF_FULL_RO)

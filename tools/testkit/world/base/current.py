@@ -1,7 +1,7 @@
 """The state that says which world is running and which host the current code belongs to, and the simulator's
 exceptions.
 
-A task belongs to a host, and so do the tasks that it starts. The context variable `HOST` records which.
+A task belongs to a host, and so do the tasks that it starts. The context variable `CURRENT_HOST` records which.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from shardkv.tools.testkit.world.base.system import EventLoop, HostCoreState, Simulation
 
-HOST: ContextVar[HostCoreState | None] = ContextVar("simulated_host", default=None)
+CURRENT_HOST: ContextVar[HostCoreState | None] = ContextVar("simulated_host", default=None)
 DEBUGGER_MODULE_PREFIXES = ("pydevd", "_pydev", "debugpy")
 """The name prefixes of the modules of the debuggers of PyCharm and VS Code."""
 ASYNCIO_EQUIVALENTS = {
@@ -95,7 +95,7 @@ def host_or_none() -> HostCoreState | None:
     world = active.world
     if world is None or _current_thread_id() != active.thread or ("pydevd" in sys.modules and _is_called_by_debugger()):
         return None
-    return HOST.get() or (world.test_host if active.loop is None else active.loop.host)
+    return CURRENT_HOST.get() or (world.test_host if active.loop is None else active.loop.host)
 
 
 def _is_called_by_debugger() -> bool:
@@ -113,7 +113,7 @@ def _is_called_by_debugger() -> bool:
     return False
 
 
-def this_host() -> HostCoreState:
+def require_live_host() -> HostCoreState:
     """Return the host that the running code belongs to. Raises `NotSimulated` outside of a world.
 
     Raises `HostDown` if the host has crashed, so that none of its `finally` blocks can reach the network.

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from shardkv.tools.testkit.world.base.module_state import ModuleState
+from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher
 from shardkv.tools.testkit.world.base.user_code import first_user_line
 
 MAX_NAMES_PER_WARNING = 3
@@ -28,7 +28,7 @@ class FidelityWarnings:
     The dicts whose values are None serve as ordered sets.
     """
 
-    modules: ModuleState = field(default_factory=ModuleState)
+    modules: ModuleStateWatcher = field(default_factory=ModuleStateWatcher)
     written: dict[str, None] = field(default_factory=dict)
     """The files outside of the host's folder that its programs have changed."""
     not_yet_reported: dict[str, None] = field(default_factory=dict)

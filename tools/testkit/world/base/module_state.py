@@ -41,14 +41,14 @@ STDLIB_DATA_HOLDER_MODULES = ("types", "collections", "queue", "argparse", "weak
 """The standard modules whose objects hold a program's data in their attributes."""
 
 
-class _Variable(NamedTuple):
+class _WatchedVariable(NamedTuple):
     """A watched variable: its namespace, its name, and its fingerprint when the program started (`first`)."""
 
     space: Mapping[str, Any]
     name: str
     first: int
     search: int
-    """The number of the call of `ModuleState.watch` that found this variable."""
+    """The number of the call of `ModuleStateWatcher.watch` that found this variable."""
 
 
 _SharedObjectsById = dict[int, tuple[int, Any]]
@@ -96,14 +96,14 @@ def _fingerprint_of_writes(thing: Any) -> Any:
     return None
 
 
-class ModuleState:
+class ModuleStateWatcher:
     """A watcher of the module-level variables that one host's programs can reach, which reports those that have
     changed."""
 
     def __init__(self) -> None:
         self._packages: set[str] = set()
         """The packages in which the programs are defined. They count as user code even if they are installed."""
-        self._variables: dict[str, _Variable] = {}
+        self._variables: dict[str, _WatchedVariable] = {}
         self._may_appear: dict[frozenset[str], dict[str, tuple[Mapping[str, Any], set[str]]]] = {}
         """The data for detecting new attributes. For each set of attribute names that the programs assign: each
         module's or class's namespace, with the names that it had at the start."""
@@ -255,7 +255,7 @@ class ModuleState:
     def _watch_variable(self, label: str, space: Mapping[str, Any], name: str) -> None:
         if label not in self._variables:
             first = self._fingerprint(space.get(name), self._shared)
-            self._variables[label] = _Variable(space, name, first, self._searches)
+            self._variables[label] = _WatchedVariable(space, name, first, self._searches)
 
     # --- fingerprints
     # ----------------------------------------------------------------------------------------------------

@@ -120,7 +120,7 @@ patch_function(random.seed)(lambda host, a=None, version=2: _patched_random_seed
 
 
 @patch_function(trio.to_thread.run_sync)
-async def _run_sync(
+async def _to_thread_run_sync(
     host: HostCoreState,
     sync_fn: Callable[..., Any],
     *args: Any,
@@ -244,7 +244,7 @@ _globals_to_swap: list[tuple[ModuleType, str]] = []
 """The (module, global name) pairs, in all of `_scanned_modules`, that refer to a replaced function."""
 
 
-def _swap_in_modules(table: dict[int, Any]) -> None:
+def _swap_module_globals(table: dict[int, Any]) -> None:
     """In all loaded modules but the simulator's own, replace each global whose id is a key of `table` by the value
     there.
 
@@ -295,7 +295,7 @@ def setattr_with_undo(undo: ExitStack, owner: Any, name: str, stand_in: Any) -> 
 
 
 @contextmanager
-def _patch_objects() -> Iterator[None]:
+def _patch_classes_and_builtins() -> Iterator[None]:
     with ExitStack() as undo:
         for cls, name, stand_in in _REPLACED_IN_CLASSES:
             setattr_with_undo(undo, cls, name, stand_in)
@@ -310,15 +310,15 @@ def apply_patches() -> Iterator[None]:
     there = {key: stand_in for key, (_, stand_in) in REPLACED_FUNCTIONS.items()}
     back = {id(stand_in): real for real, stand_in in REPLACED_FUNCTIONS.values()}
     kept = [(owner, name, getattr(owner, name)) for owner, name, _ in REPLACED_ATTRIBUTES]
-    _swap_in_modules(there)
+    _swap_module_globals(there)
     for owner, attribute, stand_in in REPLACED_ATTRIBUTES:
         setattr(owner, attribute, stand_in)
     try:
-        with _patch_objects():
+        with _patch_classes_and_builtins():
             _rehash_os_supports()
             yield
     finally:
         for owner, attribute, real in kept:
             setattr(owner, attribute, real)
-        _swap_in_modules(back)  # also in those that were loaded meanwhile
+        _swap_module_globals(back)  # also in those that were loaded meanwhile
         _rehash_os_supports()

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from shardkv.tools.testkit.world.base.current import HOST
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarnings
 from shardkv.tools.testkit.world.base.latency import HostLatency
 from shardkv.tools.testkit.world.base.seeds import Trace
@@ -66,7 +66,7 @@ class ThreadCallHook(Protocol):
         """Record that the function which a thread of `host` was running has ended."""
 
 
-class PowerSwitch(Protocol):
+class HostPowerControl(Protocol):
     """The interface for crashing, killing and starting a host, for the modules that cannot import `Host`."""
 
     up: bool
@@ -101,7 +101,7 @@ class HostCoreState:
     """The core state of one host: its tasks, clocks and random generator. Tasks and patched functions identify their
     host by it."""
 
-    def __init__(self, simulation: Simulation, name: str, number: int, power: PowerSwitch) -> None:
+    def __init__(self, simulation: Simulation, name: str, number: int, power: HostPowerControl) -> None:
         self.simulation, self.name, self.number, self.power = simulation, name, number, power
         self.rng = simulation.rng("host", name)
         self.latency = HostLatency(simulation.clock, simulation.rng("moments", name))
@@ -134,13 +134,13 @@ class HostCoreState:
         """Call `act(*args)` in a copy of the current context in which this is the current host, so that new tasks
         belong to it."""
         context = contextvars.copy_context()
-        context.run(HOST.set, self)
+        context.run(CURRENT_HOST.set, self)
         context.run(act, *args)
 
     def monotonic_s(self) -> float:
         """Return the value of `time.monotonic` on this host."""
         now = self.simulation.clock.now
-        if self.latency.busy_until_s > now and HOST.get() is self:  # the program has just synced
+        if self.latency.busy_until_s > now and CURRENT_HOST.get() is self:  # the program has just synced
             now = self.latency.busy_until_s
         return (now if self.speed is None else self.speed.to_host_time(now)) + self.latency.asleep_s
 

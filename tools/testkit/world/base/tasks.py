@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 import trio
 from outcome import Error, Value
 
-from shardkv.tools.testkit.world.base.current import HOST, HostDown, active
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST, HostDown, active
 
 MAX_AWAITS_WHILE_DYING = 1000
 """How many times a task that is being killed may await something in its `finally` blocks before the simulator gives
@@ -239,7 +239,7 @@ class _DeadHostSpawnKiller(trio.abc.Instrument):
             _DyingCoroutine(task, parent.remains, is_root=False)
 
 
-def watch_spawns() -> None:
+def track_new_tasks_and_generators() -> None:
     """Track the tasks and asynchronous generators that programs start, for the rest of this Trio run, so that a crash
     can end them."""
     trio.lowlevel.add_instrument(_DeadHostSpawnKiller())
@@ -248,7 +248,7 @@ def watch_spawns() -> None:
 
     def begins(generator: AsyncGenerator[Any, Any]) -> None:
         tell_trio(generator)
-        if (host := HOST.get()) is not None:
+        if (host := CURRENT_HOST.get()) is not None:
             host.generators[generator] = None
 
     sys.set_asyncgen_hooks(firstiter=begins)

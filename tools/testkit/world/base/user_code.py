@@ -38,13 +38,13 @@ class SourceLine(NamedTuple):
         return f"{self.code.co_filename.rpartition('/')[2]}:{self.number} ({self.code.co_name})"
 
 
-def calling_line(frame: FrameType | None) -> SourceLine | None:
+def calling_user_line(frame: FrameType | None) -> SourceLine | None:
     """Return the innermost line of the user's program in the call stack of `frame`, or else that of a library, or
     None."""
-    return first_user_line(_callers(frame))
+    return first_user_line(_user_and_library_frames(frame))
 
 
-def _callers(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
+def _user_and_library_frames(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
     # Trio's loop; its callers are outside of the world.
     while frame is not None and (code := frame.f_code).co_name != "unrolled_run":
         # Most frames are our own, and Python has to search for a frame's line. Each file call comes here.

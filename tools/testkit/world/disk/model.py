@@ -170,7 +170,7 @@ class File:
     ) -> tuple[int, dict[int, bytes]]:
         """Return a length and contents of the unsynced pages that a crash may leave: the durable ones if `how` is
         `KEEP_NOTHING`, or else random ones."""
-        size_bytes = sizes[0] if how == KEEP_NOTHING else _draw_size(sizes, rng)
+        size_bytes = sizes[0] if how == KEEP_NOTHING else _draw_size_after_crash(sizes, rng)
         only_shorter = how == KEEP_PART and size_bytes < sizes[-1] and rng.random() < 0.5
         pages = {}
         for number, versions in sorted(older.items()):
@@ -200,7 +200,7 @@ def _tear_page(versions: list[bytes], rng: Random) -> bytes:
     return b"".join(rng.choice(versions)[at : at + SECTOR_BYTES].ljust(SECTOR_BYTES, b"\0") for at in starts)
 
 
-def _draw_size(sizes: list[int], rng: Random) -> int:
+def _draw_size_after_crash(sizes: list[int], rng: Random) -> int:
     """Return a random length for a crashed file: one of its successive `sizes`, or a sector boundary that it passed
     while growing."""
     at = rng.randrange(len(sizes))

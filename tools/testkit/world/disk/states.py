@@ -109,7 +109,7 @@ class UnsyncedChanges:
         return {node: self.files[node].surviving_content(left) for node, left in chosen if left is not None}
 
 
-class _FileStates:
+class _FileCrashStates:
     """The crash states of one file. It stores none of the file's bytes, because a sweep keeps such an object for each
     crash point."""
 
@@ -156,7 +156,7 @@ class _FileStates:
         return FileCrashState(length, tuple(versions))
 
 
-class DiskStates:
+class DiskCrashStates:
     """An iterable over the distinct crash states of a disk. `rng` changes only their order.
 
     First come the states with everything lost and everything kept, then those with only one change lost or only one
@@ -166,7 +166,7 @@ class DiskStates:
     def __init__(self, disk: UnsyncedChanges, rng: Random) -> None:
         self.shape, self.exact, self._rng = disk.shape(), disk.exact, rng
         number = disk.nodes
-        self._files = {number[node]: _FileStates(file) for node, file in disk.files.items()}
+        self._files = {number[node]: _FileCrashStates(file) for node, file in disk.files.items()}
         self._calls = [
             [(number[where], name, number[node] if node else None) for where, name, node in call if where in number]
             for call in disk.calls

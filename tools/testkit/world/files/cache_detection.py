@@ -20,7 +20,7 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any
 
 from shardkv.tools.testkit.world.base.current import unpatched
-from shardkv.tools.testkit.world.base.module_state import MAX_FINGERPRINT_OBJECTS, SCALAR_TYPES, ModuleState
+from shardkv.tools.testkit.world.base.module_state import MAX_FINGERPRINT_OBJECTS, SCALAR_TYPES, ModuleStateWatcher
 from shardkv.tools.testkit.world.base.user_code import (
     TEST_TOOL_PACKAGES,
     SourceLine,
@@ -41,7 +41,7 @@ def could_cache_file_contents(*codes: CodeType) -> bool:
     return reads and any(step.opname in STORE_OPCODES for code in codes for step in dis.get_instructions(code))
 
 
-class ReachableObjectsSnapshot(ModuleState):
+class ReachableObjectsSnapshot(ModuleStateWatcher):
     """The objects that the user's check can reach at one moment, so that later changes to them can be found.
 
     It keeps only their hashes, so that their files still close when they are dropped.
@@ -52,7 +52,7 @@ class ReachableObjectsSnapshot(ModuleState):
         self._unchanged: set[int] = set()
         """The ids of the objects that are known to be unchanged, so that `has_changed` need not walk them again."""
         with unpatched():
-            found = ModuleState().watch(partial(check))
+            found = ModuleStateWatcher().watch(partial(check))
             self._functions = [thing for thing in found if type(thing) is FunctionType]
             self._hashes = dict(self._walk(found))
 

@@ -17,7 +17,7 @@ import trio
 
 from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.current import HostDown, active
-from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_line
+from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_user_line
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class CrashPoints:
         """Offer a crash point before the file call `name`, which is about to change `paths` in the host's folder, and
         log the call."""
         self.uses_files = True
-        self.last_call = name, calling_line(sys._getframe(1))
+        self.last_call = name, calling_user_line(sys._getframe(1))
         self.before_change(f"in {name}", CRASH_WEIGHT_BY_CALL.get(name, 1.0))
         self.log_call(name, *paths)
 
@@ -104,7 +104,7 @@ class CrashPoints:
         is_swept = run is not None and run.crashes_host(host)
         if host.disk is None or not (is_swept or (stopper is not None and stopper.needs_call_log(host))):
             return
-        line, host.disk.log = calling_line(sys._getframe(1)), host.disk.log or CallLog()
+        line, host.disk.log = calling_user_line(sys._getframe(1)), host.disk.log or CallLog()
         host.disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
         if run is not None:
             self._call_without_point = line, host.system.latency.in_thread
@@ -272,5 +272,5 @@ class CrashPoints:
 def format_point_with_source_line(what: str) -> str:
     """Return the name `what` of a crash point with the program's current source line, as a phrase that begins with a
     space."""
-    line = calling_line(sys._getframe(1))
+    line = calling_user_line(sys._getframe(1))
     return f" {what}" if line is None else f" {what}, at {line}"

@@ -12,11 +12,11 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from typing import Any
 
-from shardkv.tools.testkit.world.base.cpython_patching import set_in_class
+from shardkv.tools.testkit.world.base.cpython_patching import set_builtin_class_attribute
 from shardkv.tools.testkit.world.base.current import active, refuse, unpatched
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarning
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
-from shardkv.tools.testkit.world.files.databases import lmdb, pragma, real_execute, sqlite3
+from shardkv.tools.testkit.world.files.databases import lmdb, pragma, real_cursor_execute, sqlite3
 from shardkv.tools.testkit.world.files.host_files import HostFiles, current_host_files_or_none
 from shardkv.tools.testkit.world.files.locations import locate_file
 
@@ -95,7 +95,7 @@ def _run_in_transaction(connection: Any, statement: str) -> None:
     factory, connection.text_factory = connection.text_factory, bytes
     try:
         with closing(sqlite3.Cursor(connection)) as cursor:
-            real_execute(cursor, statement).fetchall()
+            real_cursor_execute(cursor, statement).fetchall()
     finally:
         connection.text_factory = factory
 
@@ -139,20 +139,20 @@ def _refuse_lock_wait(owner: Any) -> Iterator[None]:
     The same error without a wait is passed on to the program: SQLite has avoided a deadlock.
     """
     __tracebackhide__ = True
-    began = _real_time()
+    began = _real_monotonic_s()
     try:
         yield
     except sqlite3.OperationalError as error:
         if getattr(error, "sqlite_errorname", "") == "SQLITE_BUSY":
             connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
             # The timeout is in milliseconds. With 0, SQLite has not waited.
-            if 0 < pragma(connection, "busy_timeout")[0][0] <= 1000 * (_real_time() - began):
+            if 0 < pragma(connection, "busy_timeout")[0][0] <= 1000 * (_real_monotonic_s() - began):
                 instead = "run each transaction in one function, or hold an asyncio.Lock around it"
                 raise refuse("a thread that waits for a lock of SQLite", instead) from error
         raise
 
 
-def _real_time() -> float:
+def _real_monotonic_s() -> float:
     with unpatched():
         return time.monotonic()
 
@@ -179,7 +179,7 @@ def _note_connection_if_untracked(host: HostFiles, owner: Any, sql: object = "",
         writes = isinstance(sql, str) and bool(SQL_WRITE_PATTERN.search(SQL_LITERAL_OR_COMMENT_PATTERN.sub(" ", sql)))
         if writes:
             with suppress(sqlite3.Error):  # of a script, the keywords are all that is known
-                steps = real_execute(sqlite3.Cursor(connection), f"EXPLAIN {sql}", *args).fetchall()
+                steps = real_cursor_execute(sqlite3.Cursor(connection), f"EXPLAIN {sql}", *args).fetchall()
                 # The opcode Transaction has the database's number, and then whether it writes. Its name is bytes if the
                 # connection's `text_factory` says so.
                 writes = any(
@@ -198,7 +198,7 @@ def _lmdb_begin(
     host = current_host_files_or_none() if write and not active.dying else None
     if host is not None and host.crash_points.is_swept and environment not in host.handles.databases:
         _note_untracked_database(host, "LMDB", environment.path())
-    return _real_begin(environment, db, parent, write, *args, **more)
+    return _real_lmdb_begin(environment, db, parent, write, *args, **more)
 
 
 def _wrap_method(database: str, cls: type, name: str) -> Method:
@@ -284,7 +284,7 @@ def _methods_to_patch() -> Iterator[tuple[str, type, str]]:
 
 _PATCHED_METHODS = [(cls, name, _wrap_method(database, cls, name)) for database, cls, name in _methods_to_patch()]
 if lmdb is not None:
-    _real_begin = lmdb.Environment.begin
+    _real_lmdb_begin = lmdb.Environment.begin
     _PATCHED_METHODS.append((lmdb.Environment, "begin", _lmdb_begin))
 
 
@@ -293,6 +293,6 @@ def patch_database_methods() -> Iterator[None]:
     """Replace the methods of SQLite and LMDB with wrappers that add crash points, for the duration of the block."""
     with ExitStack() as undo:
         for cls, name, method in _PATCHED_METHODS:
-            undo.callback(set_in_class, cls, name, vars(cls)[name])
-            set_in_class(cls, name, method)
+            undo.callback(set_builtin_class_attribute, cls, name, vars(cls)[name])
+            set_builtin_class_attribute(cls, name, method)
         yield

@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.tools.testkit.world.base.cpython_patching import temporary_metaclass
-from shardkv.tools.testkit.world.base.current import active, this_host, unpatched
+from shardkv.tools.testkit.world.base.current import active, require_live_host, unpatched
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
 from shardkv.tools.testkit.world.files.host_files import HostFiles, current_host_files_or_none, intercept
 from shardkv.tools.testkit.world.files.locations import locate_file, note_written
-from shardkv.tools.testkit.world.files.wrong_folder import record_read
+from shardkv.tools.testkit.world.files.wrong_folder import note_lookup_in_sweep
 
 METHODS_TAKING_CALLBACKS = (
     "create_function",
@@ -43,7 +43,7 @@ def import_optional(name: str) -> Any:
 
 
 sqlite3, lmdb = import_optional("sqlite3"), import_optional("lmdb")
-real_execute = sqlite3 and sqlite3.Cursor.execute
+real_cursor_execute = sqlite3 and sqlite3.Cursor.execute
 
 
 def _exclude_files_from_disk_model(host: HostFiles, file: str, *others: str, writes: bool = True) -> None:
@@ -81,7 +81,7 @@ def pragma(connection: Any, text: str) -> list[Any]:
     """Run `PRAGMA text` on the SQLite `connection` without a crash point, and return its rows."""
     cursor = sqlite3.Cursor(connection)
     cursor.row_factory = None
-    rows: list[Any] = real_execute(cursor, f"PRAGMA {text}").fetchall()
+    rows: list[Any] = real_cursor_execute(cursor, f"PRAGMA {text}").fetchall()
     return [[os.fsdecode(value) if isinstance(value, bytes) else value for value in row] for row in rows]
 
 
@@ -124,7 +124,7 @@ def _crash_unsafe_sqlite_setting(connection: Any, database: str) -> str:
     return "synchronous = NORMAL in WAL mode" if (level, journal) == (1, "wal") else ""
 
 
-def _drop_connection(connection: Any) -> None:
+def _close_as_if_killed(connection: Any) -> None:
     """Close an SQLite `connection` as the end of its process would, without a commit or a checkpoint.
 
     Its cursors are closed first, because one with unread rows would keep the file open and locked.
@@ -210,8 +210,8 @@ def _wrap_callback_setter(name: str) -> Any:
     return method
 
 
-for _name in (*METHODS_TAKING_CALLBACKS, *METHODS_TAKING_AGGREGATES):
-    setattr(_TrackedConnection, _name, _wrap_callback_setter(_name))
+for _callback_setter_name in (*METHODS_TAKING_CALLBACKS, *METHODS_TAKING_AGGREGATES):
+    setattr(_TrackedConnection, _callback_setter_name, _wrap_callback_setter(_callback_setter_name))
 
 
 @cache
@@ -233,22 +233,22 @@ def _tracked_class(factory: Any) -> Any:
 
 def _connect(host: HostFiles, call: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
-    this_host()
-    record_read(host, args[0] if args else options.get("database"))
+    require_live_host()
+    note_lookup_in_sweep(host, args[0] if args else options.get("database"))
     if len(args) > 5:
         args = (*args[:5], _tracked_class(args[5]), *args[6:])
     else:
         options["factory"] = _tracked_class(options.get("factory", sqlite3.Connection))
     connection = call(*args, **options)
     if file := pragma(connection, "database_list")[0][2]:
-        record_read(host, file)  # its name may have been a URI
+        note_lookup_in_sweep(host, file)  # its name may have been a URI
         name = os.fsdecode(args[0] if args else options["database"])
         _exclude_files_from_disk_model(
             host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name
         )
     if host.disk is not None and hasattr(connection, "__dict__"):
         connection._simulated_host = host
-        _register_database(host, connection, _drop_connection)
+        _register_database(host, connection, _close_as_if_killed)
     return connection
 
 
@@ -269,8 +269,8 @@ class _LmdbEnvironmentMeta(type):
         __tracebackhide__ = True
         if (host := current_host_files_or_none()) is None:
             return super().__call__(*args, **options)
-        this_host()
-        record_read(host, args[0] if args else options.get("path"))
+        require_live_host()
+        note_lookup_in_sweep(host, args[0] if args else options.get("path"))
         environment = super().__call__(*args, **options)
         flags, path = environment.flags(), environment.path()
         files = (f"{path}/data.mdb", f"{path}/lock.mdb") if flags["subdir"] else (path, f"{path}-lock")

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from shardkv.tools.testkit.world.base.current import raise_os_error, this_host
+from shardkv.tools.testkit.world.base.current import raise_os_error, require_live_host
 from shardkv.tools.testkit.world.files.descriptors import unpatched_builtin
 from shardkv.tools.testkit.world.files.file_calls import RealCall, after_name_change, crash_point_before_change
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept, patch_function
@@ -22,7 +22,7 @@ from shardkv.tools.testkit.world.files.locations import (
     note_temporary_file,
     note_written,
 )
-from shardkv.tools.testkit.world.files.wrong_folder import record_read
+from shardkv.tools.testkit.world.files.wrong_folder import note_lookup_in_sweep
 
 _real_utime = unpatched_builtin(os.utime)
 
@@ -127,9 +127,9 @@ for _os_function_to_patch in (os.rename, os.replace):
 # ------------------------------------------------------------------------------
 
 
-def _call_if_alive(host: HostFiles, call: RealCall, *args: Any, **options: Any) -> Any:
+def _call_with_sweep_point(host: HostFiles, call: RealCall, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
-    this_host()
+    require_live_host()
     host.crash_points.sweep_point(f"in {call.__name__}")
     return call(*args, **options)
 
@@ -137,13 +137,23 @@ def _call_if_alive(host: HostFiles, call: RealCall, *args: Any, **options: Any) 
 def _utime(host: HostFiles, call: RealCall, path: Any, times: Any = None, **options: Any) -> None:
     __tracebackhide__ = True
     is_now = times is None and "ns" not in options and locate_file(host, path, options.get("dir_fd")).folder is not None
-    _call_if_alive(host, call, path, (host.system.wall_s(),) * 2 if is_now else times, **options)
+    _call_with_sweep_point(host, call, path, (host.system.wall_s(),) * 2 if is_now else times, **options)
 
 
 intercept(os.utime, _utime)
-for _name in ("chmod", "fchmod", "chown", "fchown", "lchown", "setxattr", "removexattr", "mkfifo", "mknod"):
-    if hasattr(os, _name):
-        intercept(getattr(os, _name), _call_if_alive)
+for _os_function_name_to_patch in (
+    "chmod",
+    "fchmod",
+    "chown",
+    "fchown",
+    "lchown",
+    "setxattr",
+    "removexattr",
+    "mkfifo",
+    "mknod",
+):
+    if hasattr(os, _os_function_name_to_patch):
+        intercept(getattr(os, _os_function_name_to_patch), _call_with_sweep_point)
 
 
 # --- locks: a dead program takes none
@@ -163,12 +173,12 @@ def _fcntl(host: HostFiles, call: RealCall, fd: Any, command: int, *args: Any) -
         os.fsync(fd)
         return 0
     if command in FCNTL_LOCK_COMMANDS:
-        this_host()
+        require_live_host()
     return call(fd, command, *args)
 
 
-intercept(fcntl.flock, _call_if_alive)
-intercept(fcntl.lockf, _call_if_alive)
+intercept(fcntl.flock, _call_with_sweep_point)
+intercept(fcntl.lockf, _call_with_sweep_point)
 intercept(fcntl.fcntl, _fcntl)
 
 
@@ -200,7 +210,7 @@ class _SortedScandir:
 
 def _list_directory(host: HostFiles, call: RealCall, path: Any = None) -> Any:
     __tracebackhide__ = True
-    record_read(host, "." if path is None else path, lists=True)
+    note_lookup_in_sweep(host, "." if path is None else path, lists=True)
     return call(path)
 
 

@@ -65,7 +65,7 @@ class HostFolder:
         """The database files that a program has copied or moved into place without a sync, by path, with a hash of
         their contents."""
         with unpatched():
-            for path, found in _entries(self.path):
+            for path, found in _walk_entries(self.path):
                 if isinstance(node := self.note_created(path, found, linked=True), File):
                     node.pages, node.size_bytes = _read_pages(self.path / path), found.st_size
         self.sync_all()
@@ -350,7 +350,7 @@ class HostFolder:
 
     def _differences_from_model(self, known: dict[str, Node]) -> Iterator[str]:
         """Yield a phrase for each difference between the real folder and `known`, the model's nodes by path."""
-        real = dict(_entries(self.path))
+        real = dict(_walk_entries(self.path))
         yield from (f"{path} is there" for path in real if path not in known)
         for path, node in known.items():
             if path not in real:
@@ -419,7 +419,7 @@ def _format_losses(before: dict[str, Node], after: dict[str, Node], sizes: dict[
 # -----------------------------------------------------------------------------------------------------
 
 
-def _entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
+def _walk_entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
     """Yield the relative path and `lstat` result of each file, directory and symbolic link below `folder`, parents
     first."""
     for path in sorted(folder.iterdir()):
@@ -427,7 +427,7 @@ def _entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_resu
         if stat.S_IFMT(found.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
             yield prefix + path.name, found
         if stat.S_ISDIR(found.st_mode):
-            yield from _entries(path, f"{prefix}{path.name}/")
+            yield from _walk_entries(path, f"{prefix}{path.name}/")
 
 
 def _read_pages(path: Path) -> dict[int, bytes]:

@@ -18,7 +18,7 @@ from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.handles import OpenHandles
 
 
-class RelativePaths:
+class ChangedPaths:
     """The paths that the hosts and the test have changed in one run of a sweep. They reveal checks that look in the
     wrong folder."""
 
@@ -42,7 +42,7 @@ class CrashSweeper(Protocol):
     `sweeps.sweep_run.SweepRun` implements it."""
 
     gaps: set[str]
-    relative_paths: RelativePaths
+    relative_paths: ChangedPaths
     struck: list[Any]
     owns_last_cut: bool
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from shardkv.tools.testkit.world.base import linux
 from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
-from shardkv.tools.testkit.world.files.descriptors import DELETED_PATH_SUFFIX, path_of, unpatched_builtin
+from shardkv.tools.testkit.world.files.descriptors import DELETED_PATH_SUFFIX, path_of_fd, unpatched_builtin
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 
@@ -20,7 +20,7 @@ SYSTEM_PATH_PREFIXES = ("/dev/", "/proc/", "/sys/")
 PYTHON_LIB_PREFIXES = tuple(f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
 
 
-_open, _close = unpatched_builtin(os.open), unpatched_builtin(os.close)
+_real_open, _real_close = unpatched_builtin(os.open), unpatched_builtin(os.close)
 
 
 class FileLocation(NamedTuple):
@@ -42,18 +42,18 @@ def _resolve_path(path: Any, folder_fd: int | None) -> str:
     """
     with suppress(OSError, TypeError, ValueError):
         if isinstance(path, int):
-            return path_of(path)
+            return path_of_fd(path)
         text = os.fsdecode(path)
         above, slash, name = (text.rstrip("/") or text).rpartition("/")
         if name in (".", ".."):
             above, slash, name = text, "/", ""
         if not slash and folder_fd is None:
             return f"{os.getcwd()}/{name}"  # noqa: PTH109  # ten times as fast
-        fd = _open(above or slash or ".", linux.O_PATH | os.O_DIRECTORY, dir_fd=folder_fd)
+        fd = _real_open(above or slash or ".", linux.O_PATH | os.O_DIRECTORY, dir_fd=folder_fd)
         try:
-            return f"{path_of(fd).rstrip('/')}/{name}".rstrip("/")
+            return f"{path_of_fd(fd).rstrip('/')}/{name}".rstrip("/")
         finally:
-            _close(fd)
+            _real_close(fd)
     return ""
 
 

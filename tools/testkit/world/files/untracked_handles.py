@@ -17,14 +17,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.testkit.world.base.cpython_patching import address_of
+from shardkv.tools.testkit.world.base.cpython_patching import buffer_address
 from shardkv.tools.testkit.world.base.current import refuse
-from shardkv.tools.testkit.world.files.descriptors import path_of
+from shardkv.tools.testkit.world.files.descriptors import path_of_fd
 
 _MS_ASYNC = 1
 
 
-def close_untracked(folder: Path) -> None:
+def close_untracked_handles(folder: Path) -> None:
     """Close the writable raw files, memory maps and memory views that refer to files in `folder`, or to unmapped
     memory.
 
@@ -42,13 +42,13 @@ def close_untracked(folder: Path) -> None:
         if sys.platform == "darwin":
             return _is_unmapped(buffer)
         regions[:] = regions or _memory_maps()
-        address = address_of(buffer)
+        address = buffer_address(buffer)
         return all(file.startswith(f"{folder}/") for addresses, file in regions if address in addresses)
 
     for each in sorted(found, key=lambda each: type(each) is not memoryview):  # a map with a view cannot be closed
         with suppress(OSError, ValueError, BufferError):  # it is closed already, or C code holds it
             if type(each) is io.FileIO:
-                if each.writable() and Path(path_of(each.fileno())).is_relative_to(folder):
+                if each.writable() and Path(path_of_fd(each.fileno())).is_relative_to(folder):
                     each.close()
             elif type(each) is not memoryview:
                 if is_of_the_dead(each):
@@ -63,7 +63,7 @@ def _is_unmapped(buffer: Any) -> bool:
 
     Raises `NotSimulated` for an open memory map, or a view of one.
     """
-    address = address_of(buffer)  # first, because it raises for a closed map
+    address = buffer_address(buffer)  # first, because it raises for a closed map
     if type(buffer) is not memoryview or buffer.obj is not None:
         raise refuse("a crash beside an open memory map on macOS", "close the map first, or run this test on Linux")
     page = ctypes.c_void_p(address - address % mmap.PAGESIZE)

@@ -15,7 +15,7 @@ from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
 from shardkv.tools.testkit.world.files.locations import locate_file
 
 
-def record_read(
+def note_lookup_in_sweep(
     host: HostFiles, path: Any, folder_fd: int | None = None, *, lists: bool = False, asks: bool = False
 ) -> None:
     """During a sweep, record that code on `host` is about to open `path`, list it (`lists`), or only look it up
@@ -55,11 +55,11 @@ def record_read(
     warnings.warn(text, stacklevel=2)  # also in a strict world: it is only a guess at what the test means
 
 
-def _intercept_stat(host: HostFiles, call: Callable[..., Any], path: Any, *args: Any, **options: Any) -> Any:
+def _stat_and_note_lookup(host: HostFiles, call: Callable[..., Any], path: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
-    record_read(host, path, options.get("dir_fd"), asks=True)
+    note_lookup_in_sweep(host, path, options.get("dir_fd"), asks=True)
     return call(path, *args, **options)
 
 
-for _function in (os.stat, os.lstat, os.access, os.readlink):
-    intercept(_function, _intercept_stat)
+for _os_function_to_patch in (os.stat, os.lstat, os.access, os.readlink):
+    intercept(_os_function_to_patch, _stat_and_note_lookup)

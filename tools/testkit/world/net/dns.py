@@ -9,9 +9,9 @@ from typing import Any, NoReturn
 
 import trio
 
-from shardkv.tools.testkit.world.base.current import this_host
+from shardkv.tools.testkit.world.base.current import require_live_host
 from shardkv.tools.testkit.world.net.links import Links
-from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack
 
 ADDRINFO_SOCKET_KINDS = (
     (socket.SOCK_STREAM, socket.IPPROTO_TCP),
@@ -63,7 +63,7 @@ class SimResolver(trio.abc.HostnameResolver):
         return found
 
     def _addresses(self, name: str | None, family: int, flags: int) -> Iterator[str]:
-        here = this_host().part(Ports)
+        here = require_live_host().part(HostNetworkStack)
         if not name:
             has_ipv6 = family == socket.AF_INET6 or any(":" in address for address in here.addresses)
             anywhere = ("0.0.0.0", "::") if flags & socket.AI_PASSIVE else ("127.0.0.1", "::1")
@@ -100,7 +100,7 @@ class SimResolver(trio.abc.HostnameResolver):
     ) -> Any:
         """Look up a simulated host for Trio. This takes the virtual time of a network round trip, or for "localhost"
         that of a loopback packet."""
-        here = this_host().part(Ports)
+        here = require_live_host().part(HostNetworkStack)
         await trio.sleep(self.net._delay(here, here) if host == b"localhost" else 2 * self.net.conditions.latency_s[0])
         return self.resolve(host, port, family, type, proto, flags)
 

@@ -17,7 +17,7 @@ from shardkv.tools.testkit.world.base.seeds import Trace
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 
 if TYPE_CHECKING:
-    from shardkv.tools.testkit.world.net.ports import Ports
+    from shardkv.tools.testkit.world.net.ports import HostNetworkStack
     from shardkv.tools.testkit.world.net.sockets import Socket
     from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 
@@ -60,13 +60,13 @@ class Links:
     def __init__(self, rng: Random, clock: VirtualClock, trace: Trace, conditions: LinkConditions) -> None:
         self.conditions = conditions
         self.links: dict[Link, LinkConditions] = {}
-        self._ports: dict[str, Ports] = {}
+        self._ports: dict[str, HostNetworkStack] = {}
         self._rng = rng
         self._clock = clock
         self._trace = trace
         self._sockets: dict[int, Socket] = {}
         """The open simulated sockets of all hosts, by file descriptor."""
-        self._addresses: dict[str, Ports] = {}
+        self._addresses: dict[str, HostNetworkStack] = {}
         self._busy_until: dict[Link, float] = {}
         self._carried: Counter[Link] = Counter()
         """The number of bytes that programs have written to TCP connections, by (source host, target host)."""
@@ -84,7 +84,7 @@ class Links:
         Each gets the sending endpoint, a description of the moment, and whether a packet of an open connection is about
         to arrive.
         """
-        self._fails_lookup: Callable[[Ports, Ports], bool] = lambda asker, target: False
+        self._fails_lookup: Callable[[HostNetworkStack, HostNetworkStack], bool] = lambda asker, target: False
         """A sweep sets this function, which decides whether one host's DNS lookup of another fails."""
         self._before_accept: Callable[[TcpEndpoint], None] = lambda client: None
         """Set by a sweep, which may break a connection that has just entered a listener's queue."""
@@ -94,24 +94,24 @@ class Links:
 
     # --- packets -----------------------------------------------------------------------------------------------------
 
-    def _reaches(self, source: Ports, target: Ports) -> bool:
+    def _reaches(self, source: HostNetworkStack, target: HostNetworkStack) -> bool:
         """Return whether no cut blocks packets from `source` to `target`. Here that is always true; only a `Network`
         has cuts."""
         return True
 
-    def _has_no_route(self, source: Ports, target: Ports) -> bool:
+    def _has_no_route(self, source: HostNetworkStack, target: HostNetworkStack) -> bool:
         """Return whether packets between two different hosts have no route, because the test has made one of them
         unreachable."""
         return source is not target and not self._unreachable.isdisjoint((source.name, target.name))
 
-    def _conditions_between(self, source: Ports, target: Ports) -> LinkConditions:
+    def _conditions_between(self, source: HostNetworkStack, target: HostNetworkStack) -> LinkConditions:
         """Return the current link conditions for packets from `source` to `target`."""
         if source is target:
             return LOOPBACK_CONDITIONS
         usual = self.links.get((source.name, target.name), self.conditions) if self.links else self.conditions
         return usual if self._adjust is None else self._adjust(source.name, target.name, usual)
 
-    def _delay(self, source: Ports, target: Ports, size: int = 0) -> float:
+    def _delay(self, source: HostNetworkStack, target: HostNetworkStack, size: int = 0) -> float:
         """Return the seconds until a packet of `size` bytes that is sent now arrives, and reserve its share of the
         link's bandwidth."""
         conditions = self._conditions_between(source, target)
@@ -126,14 +126,14 @@ class Links:
             taken += free - now
         return taken
 
-    def _drops_packet(self, source: Ports, target: Ports) -> bool:
+    def _drops_packet(self, source: HostNetworkStack, target: HostNetworkStack) -> bool:
         """Decide at random, by the link's loss rate, whether a packet from `source` to `target` is lost."""
         loss = self._conditions_between(source, target).loss
         return loss > 0.0 and self._rng.random() < loss
 
     # --- addresses ---------------------------------------------------------------------------------------------------
 
-    def _add(self, host: Ports) -> None:
+    def _add(self, host: HostNetworkStack) -> None:
         """Register a new host and its addresses. Raises `ValueError` if another host has one of them."""
         self._ports[host.name] = host
         for address in host.addresses:
@@ -150,7 +150,7 @@ class Links:
                 return address
             number += 1
 
-    def _host_at(self, address: str, seen_from: Ports) -> Ports:
+    def _host_at(self, address: str, seen_from: HostNetworkStack) -> HostNetworkStack:
         """Return the host with the IP `address`, or `seen_from` for a loopback or wildcard address. Raises `OSError` if
         there is none."""
         if address in ("127.0.0.1", "::1", "0.0.0.0", "::") or address.startswith("127."):

@@ -12,7 +12,7 @@ from shardkv.tools.testkit.world.base.current import host_or_none, raise_os_erro
 from shardkv.tools.testkit.world.base.patches import patch_function
 from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.time_calls import sleep_in_simulated_thread
-from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack
 from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD
 
 WAIT_READABLE_HINT = "use trio.lowlevel.wait_readable"
@@ -27,7 +27,7 @@ def _fileno(file: Any) -> int:
 
 def _poll_events(host: HostCoreState, fd: int) -> int:
     """Return the `poll` event mask of the simulated socket `fd`, or POLLNVAL if it is not open."""
-    sock = host.part(Ports).net._sockets.get(fd)
+    sock = host.part(HostNetworkStack).net._sockets.get(fd)
     return select.POLLNVAL if sock is None else sock.events()
 
 

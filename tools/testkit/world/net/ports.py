@@ -53,7 +53,7 @@ class PortBinding:
         return both_set(socket.SO_REUSEPORT) or (not listens and both_set(socket.SO_REUSEADDR))
 
 
-class SendWatcher(Protocol):
+class SendHook(Protocol):
     """A hook that is called around each send of a host's programs, and may crash the host there."""
 
     def before_send(self) -> None:
@@ -63,10 +63,10 @@ class SendWatcher(Protocol):
         """Handle the moment just after a program has handed a packet to the network."""
 
 
-class Ports:
+class HostNetworkStack:
     """The network stack of one host: its IP addresses, its bound ports and its TCP connections."""
 
-    def __init__(self, system: HostCoreState, net: Links, addresses: tuple[str, ...], watcher: SendWatcher) -> None:
+    def __init__(self, system: HostCoreState, net: Links, addresses: tuple[str, ...], watcher: SendHook) -> None:
         self.name, self.power, self.latency, self._rng = system.name, system.power, system.latency, system.rng
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[TcpEndpoint, None] = {}

@@ -22,12 +22,12 @@ from shardkv.tools.testkit.world.base.patches import (
 )
 from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.net.dns import SimResolver
-from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack
 from shardkv.tools.testkit.world.net.sockets import FIRST_SIMULATED_FD, RealSocket, Socket, TrioSocket, socket_pair
 
 
 def _resolver(host: HostCoreState) -> SimResolver:
-    return SimResolver(host.part(Ports).net)
+    return SimResolver(host.part(HostNetworkStack).net)
 
 
 def _new_socket(cls: Any, *args: Any, **kwargs: Any) -> Any:
@@ -81,10 +81,10 @@ def _trio_socketpair(host: HostCoreState, *args: Any, **kwargs: Any) -> tuple[Tr
 def _socket_of(host: HostCoreState, sock: Any) -> Socket | None:
     """Return the simulated socket for `sock`, which is a socket object or a descriptor, or None if it is not
     simulated."""
-    return host.part(Ports).net._sockets.get(sock if isinstance(sock, int) else sock.fileno())
+    return host.part(HostNetworkStack).net._sockets.get(sock if isinstance(sock, int) else sock.fileno())
 
 
-def _patch_wait(real: Callable[..., Any], name: str) -> None:
+def _patch_trio_socket_wait(real: Callable[..., Any], name: str) -> None:
     async def on_host(host: HostCoreState, sock: Any) -> None:
         found = _socket_of(host, sock)
         await (real(sock) if found is None else getattr(found.waits, name)())
@@ -92,8 +92,8 @@ def _patch_wait(real: Callable[..., Any], name: str) -> None:
     patch_function(real)(on_host)
 
 
-_patch_wait(trio.lowlevel.wait_readable, "wait_readable")
-_patch_wait(trio.lowlevel.wait_writable, "wait_writable")
+_patch_trio_socket_wait(trio.lowlevel.wait_readable, "wait_readable")
+_patch_trio_socket_wait(trio.lowlevel.wait_writable, "wait_writable")
 _real_notify_closing = trio.lowlevel.notify_closing
 
 
@@ -110,7 +110,7 @@ def _patch_fd_call(real: Callable[..., Any], name: str) -> OnHostReplacement:
     def on_host(host: HostCoreState, fd: int, *args: Any) -> Any:
         if fd < FIRST_SIMULATED_FD:
             return real(fd, *args)
-        found = host.part(Ports).net._sockets.get(fd)
+        found = host.part(HostNetworkStack).net._sockets.get(fd)
         return getattr(found, name)(*args) if found else real(-1, *args)  # which raises the right error
 
     return patch_function(real)(on_host)

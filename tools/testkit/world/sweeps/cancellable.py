@@ -10,8 +10,8 @@ from typing import Any
 import trio
 
 from shardkv.tools.testkit.world.base import hangs
-from shardkv.tools.testkit.world.base.current import HOST, active, this_host
-from shardkv.tools.testkit.world.base.user_code import calling_line
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST, active, require_live_host
+from shardkv.tools.testkit.world.base.user_code import calling_user_line
 from shardkv.tools.testkit.world.sweeps.sweep_run import FINE_POINT_SERIES, SweepRun
 
 
@@ -31,7 +31,7 @@ class MarkedCalls(trio.abc.Instrument):
         return [call for call in self.open if call._host.name == host]
 
     def _open_on_host_of(self, task: trio.lowlevel.Task) -> list[Cancellable]:
-        host = task.context.get(HOST) if self.open else None
+        host = task.context.get(CURRENT_HOST) if self.open else None
         return [] if host is None or host.on_asyncio else self.open_on_host(host.name)
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
@@ -77,8 +77,8 @@ class Cancellable:
     def __enter__(self) -> Cancellable:
         if self._calls is None:
             return self
-        self._run, self._host = self._calls.run, this_host()
-        self._line = str(calling_line(sys._getframe(1)))
+        self._run, self._host = self._calls.run, require_live_host()
+        self._line = str(calling_user_line(sys._getframe(1)))
         self._run.marked_lines.setdefault(self._line, False)
         self._calls.open.append(self)
         self._host.after_a_step.append(self._after_a_step)

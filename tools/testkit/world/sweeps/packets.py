@@ -14,7 +14,7 @@ import trio
 
 from shardkv.tools.testkit.world.net import connection_faults
 from shardkv.tools.testkit.world.net.links import Links
-from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.cancellable import MarkedCalls
 from shardkv.tools.testkit.world.sweeps.retry_limit import RetryLimiterDuringPause
@@ -90,7 +90,7 @@ class PacketPoints:
     # --- where the points are
     # ------------------------------------------------------------------------------------------
 
-    def _offer_dns_error(self, asker: Ports, target: Ports) -> bool:
+    def _offer_dns_error(self, asker: HostNetworkStack, target: HostNetworkStack) -> bool:
         host = self._first_swept_host(target, asker)
         if fails := bool(host and self._run.offer_fault(host, f" at a lookup of {target.name}", ("dns-error",))):
             self._run.record_fault(f"a lookup of {target.name} by {asker.name} fails")
@@ -128,7 +128,7 @@ class PacketPoints:
                     return True
         return False
 
-    def _first_swept_host(self, *hosts: Ports) -> str:
+    def _first_swept_host(self, *hosts: HostNetworkStack) -> str:
         names = [host.name for host in hosts if host.name in (self._run.hosts or self._run.made)]
         self._run.active.update(names)
         return names[0] if names else ""
@@ -165,7 +165,7 @@ class PacketPoints:
     # --- kills and pauses
     # ----------------------------------------------------------------------------------------------
 
-    def _offer_stop(self, host: Ports, end: TcpEndpoint, when: str, *, series: str = "") -> str:
+    def _offer_stop(self, host: HostNetworkStack, end: TcpEndpoint, when: str, *, series: str = "") -> str:
         """Offer a point for killing or pausing the programs of `host`. Return "kill" or "pause" if the caller must do
         that, or else ""."""
         if not self._stops or end.host is end.remote_host or host.name not in self._run.made:
@@ -191,7 +191,7 @@ class PacketPoints:
         self._stop(sender.host, kind, afterwards=sender.send_stalled)
         return True
 
-    def _stop(self, host: Ports, kind: str, afterwards: Callable[[], None] = lambda: None) -> None:
+    def _stop(self, host: HostNetworkStack, kind: str, afterwards: Callable[[], None] = lambda: None) -> None:
         processes = self._hosts[host.name]
         if kind == "kill":
             processes.restart()

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from shardkv.tools.testkit.world.net.ports import Ports
+from shardkv.tools.testkit.world.net.ports import HostNetworkStack
 from shardkv.tools.testkit.world.net.tcp import TcpEndpoint
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
-RELEASE_BEFORE_PAUSE_END_S = 2.0
+RETRY_RELEASE_LEAD_TIME_S = 2.0
 """How long before the end of a pause the held-back hosts are released, so that a live request is waiting when it
 ends."""
 
@@ -29,12 +29,12 @@ class RetryLimiterDuringPause:
     """The packet watcher that enforces `SweepRun.most_retries` for a pause that ends at `end_s`."""
 
     run: SweepRun
-    paused: Ports
+    paused: HostNetworkStack
     end_s: float
 
     def __call__(self, end: TcpEndpoint, when: str, is_arriving: bool) -> None:
         """Count a packet if it opens a connection, and hold its host back if there were too many."""
-        release_s = self.end_s - RELEASE_BEFORE_PAUSE_END_S
+        release_s = self.end_s - RETRY_RELEASE_LEAD_TIME_S
         if end.connected or end.host is self.paused or end.net._clock.now >= release_s:
             return
         self.run.retries += end.remote_host is self.paused

@@ -24,7 +24,7 @@ from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
 from shardkv.tools.testkit.world.base.user_code import is_in_installed_package, is_stdlib_or_tool
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
-from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskStates
+from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskCrashStates
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
     FILE_CALL_POINT_SERIES,
     FINE_POINT_SERIES,
@@ -35,13 +35,13 @@ from shardkv.tools.testkit.world.sweeps.sweep_run import (
     FaultPoint,
     PlannedFault,
     SweepRun,
-    swept_kinds,
+    expand_fault_kinds,
 )
 
 DEFAULT_MAX_POINTS = 500
 DEFAULT_MAX_FAILED_POINTS = 20
 DEFAULT_RUN_BUDGET = 1000
-RUNS_PER_POINT = len(NAMED_CRASH_LOSSES)
+RUN_BUDGET_PER_POINT = len(NAMED_CRASH_LOSSES)
 RUNS_PER_POWER_CUT_AFTER_KILL = 20
 """The run budget for each power cut that follows a kill or a pause.
 
@@ -78,7 +78,7 @@ NO_POINT_REASONS = {
 """For each kind of fault, why a test may have no point for it. The kinds that are not listed need a connection."""
 
 
-def is_timeout(error: BaseException) -> bool:
+def is_pytest_timeout(error: BaseException) -> bool:
     """Return whether pytest-timeout has raised `error`. That plugin has no exception class of its own, but calls
     `pytest.fail`."""
     innermost = list(traceback.walk_tb(error.__traceback__))[-2:]
@@ -89,7 +89,7 @@ def is_interruption(error: BaseException) -> bool:
     """Return whether Ctrl-C or pytest-timeout has raised this error, or one in this group."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(is_interruption, error.exceptions))
-    return isinstance(error, KeyboardInterrupt) or is_timeout(error)
+    return isinstance(error, KeyboardInterrupt) or is_pytest_timeout(error)
 
 
 class RunOutcome(NamedTuple):
@@ -260,7 +260,7 @@ class Sweep:
         If Ctrl-C or a timeout ends the sweep, `summary` and `causes` describe the runs until then.
         """
         __tracebackhide__ = True
-        self.first = run_test(first := SweepRun(self.hosts, kinds=swept_kinds(self.kinds)))
+        self.first = run_test(first := SweepRun(self.hosts, kinds=expand_fault_kinds(self.kinds)))
         if self.first.stops:
             self.problem = f"The sweep was stopped in its first run, which has no fault: {self.first.error}"
             self._is_interrupted = True
@@ -308,7 +308,7 @@ class Sweep:
         if series == FILE_CALL_POINT_SERIES:
             at_files = _Stage("kills or pauses at file calls")
             at_files.add([first], most, series=FILE_CALL_POINT_SERIES)
-            self._try_final_stage(at_files, RUNS_PER_POINT, run_test)
+            self._try_final_stage(at_files, RUN_BUDGET_PER_POINT, run_test)
         else:
             self._stages[0].add([first], most, series=series)
             self._try_pending_points(most, run_test)
@@ -319,7 +319,7 @@ class Sweep:
         later_cuts = _Stage("power cuts after a kill or pause")
         later_cuts.choose(self._later_cuts[::-1], most)  # those after a fault at a file call come first
         self._try_final_stage(
-            later_cuts, RUNS_PER_POWER_CUT_AFTER_KILL if self.takes_shortcuts else RUNS_PER_POINT, run_test
+            later_cuts, RUNS_PER_POWER_CUT_AFTER_KILL if self.takes_shortcuts else RUN_BUDGET_PER_POINT, run_test
         )
 
     def _try_pending_points(self, most: int | None, run_test: Callable[[SweepRun], RunOutcome]) -> None:
@@ -452,11 +452,11 @@ class Sweep:
     def _run_budget(self) -> int:
         # Without `runs`, each point gets a run for each kind of loss. A test with few points gets more, unless `most`
         # asks for a short sweep.
-        least = DEFAULT_RUN_BUDGET if self.most is None else min(DEFAULT_RUN_BUDGET, RUNS_PER_POINT * self.most)
+        least = DEFAULT_RUN_BUDGET if self.most is None else min(DEFAULT_RUN_BUDGET, RUN_BUDGET_PER_POINT * self.most)
         shares = 1 + self.recovery
         points = max(len(stage.chosen) for stage in self._stages[:shares])
-        bound = max(shares * least, shares * RUNS_PER_POINT * points, self._least_bound)
-        return self.runs or (bound if self.most is None else min(bound, shares * RUNS_PER_POINT * self.most))
+        bound = max(shares * least, shares * RUN_BUDGET_PER_POINT * points, self._least_bound)
+        return self.runs or (bound if self.most is None else min(bound, shares * RUN_BUDGET_PER_POINT * self.most))
 
     def _run_round_robin(self, stage: _Stage, runs: int, run_test: Callable[[SweepRun], RunOutcome]) -> list[SweepRun]:
         """Spend up to `runs` runs on the waiting points of `stage`, in turn. Return the passed runs whose recoveries
@@ -590,7 +590,7 @@ class Sweep:
             if loss not in point.tried and (loss == "kept" or len(point.tried) < len(NAMED_CRASH_LOSSES)):
                 yield PlannedFault(point.number, loss)
 
-    def _few_states(self, point: _PointProgress, states: DiskStates) -> list[PlannedFault]:
+    def _few_states(self, point: _PointProgress, states: DiskCrashStates) -> list[PlannedFault]:
         """Return the power cuts to try at `point`: the coarse `states` and one torn state, or all states if there are
         no more than that."""
         coarse = list(states.coarse_states())
@@ -701,7 +701,7 @@ def _strip_folder_from_error(ending: RunOutcome, run: SweepRun) -> RunOutcome:
 
 
 def _power_cuts_for_states(
-    point: _PointProgress, states: DiskStates, chosen: Iterable[tuple[str, DiskCrashState]]
+    point: _PointProgress, states: DiskCrashStates, chosen: Iterable[tuple[str, DiskCrashState]]
 ) -> Iterator[PlannedFault]:
     """Yield a power cut for each `chosen` one of the point's `states`, except for "lost", with which each point
     begins."""

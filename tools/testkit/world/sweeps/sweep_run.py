@@ -22,11 +22,11 @@ import trio
 
 from shardkv.tools.common.fault_names import CONNECTION_FAULTS, resolve_fault_kinds
 from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
-from shardkv.tools.testkit.world.base.current import HOST
+from shardkv.tools.testkit.world.base.current import CURRENT_HOST
 from shardkv.tools.testkit.world.base.system import Simulation
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
-from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskStates
+from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskCrashStates
 from shardkv.tools.testkit.world.files.crash_points import (
     POINT_AFTER_HOST_RUN_WITHOUT_SYNC,
     POINT_AFTER_SEND,
@@ -34,8 +34,8 @@ from shardkv.tools.testkit.world.files.crash_points import (
 )
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import (
+    ChangedPaths,
     HostFiles,
-    RelativePaths,
     WorldDisks,
 )
 
@@ -53,13 +53,13 @@ UNTRIED_CUTS_AFTER_KILL_REMARK = (
 )
 POINT_AT_TESTS_OWN_CRASH = " at the test's own power cut"
 FAILS_WITHOUT_DATA_LOSS_MESSAGE = "The test also fails in this way if its power cuts after that fault lose nothing."
-MAX_FOLDER_COPIES = 3
+MAX_CRASH_FOLDER_COPIES = 3
 FINE_POINT_SERIES, FILE_CALL_POINT_SERIES = "f", "k"
 """The prefixes of the numbers of fine points and of points at file calls, as in "f2". Ordinary points have no
 prefix."""
 
 
-def swept_kinds(named: Sequence[str]) -> tuple[str, ...]:
+def expand_fault_kinds(named: Sequence[str]) -> tuple[str, ...]:
     """Expand the groups among the kinds that a test has named. Raises `ValueError` for an unknown name."""
     return tuple(
         kind
@@ -88,8 +88,8 @@ class FaultPoint(NamedTuple):
 class PlannedFault(NamedTuple):
     """A fault to inject at the point `number` (counted from 1) of `series`.
 
-    For a power cut, `loss` names the disk state: a key of `NAMED_CRASH_LOSSES`, or a name from `DiskStates`. For any
-    other fault, it is the fault's kind.
+    For a power cut, `loss` names the disk state: a key of `NAMED_CRASH_LOSSES`, or a name from `DiskCrashStates`. For
+    any other fault, it is the fault's kind.
     """
 
     number: int
@@ -193,7 +193,7 @@ class SweepRun(trio.abc.Instrument):
         """The disk on which this run's kill has left unsynced changes. It is reset to None once the disk is seen to be
         synced."""
         self.struck: list[FaultPoint] = []
-        self.states: DiskStates | None = None
+        self.states: DiskCrashStates | None = None
         """All disk states that the run's last power cut could have left. It is set only in the run whose last cut loses
         everything."""
         self.crashes: list[CrashRecord] = []
@@ -218,7 +218,7 @@ class SweepRun(trio.abc.Instrument):
         """Whether another power cut, after this run's last injected one, has found unsynced changes."""
         self.folder = ""
         """The directory that contained the hosts' folders. It is set when the test ends."""
-        self.relative_paths = RelativePaths()
+        self.relative_paths = ChangedPaths()
         self._due: PlannedFault | None = None
         self._difference = self._no_state = ""
         self._recovered = self.has_ended = False
@@ -271,7 +271,7 @@ class SweepRun(trio.abc.Instrument):
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Offer the crash and cancellation points that follow a step of `task`. Trio calls this after each step."""
-        if not self.owns_last_cut and (host := task.context.get(HOST)) is not None:
+        if not self.owns_last_cut and (host := task.context.get(CURRENT_HOST)) is not None:
             host.part(HostFiles).crash_points.after_task_step(task)
             for watcher in () if host.on_asyncio else list(host.after_a_step):
                 watcher()
@@ -398,7 +398,7 @@ class SweepRun(trio.abc.Instrument):
         )
         if cut is not None or result:
             copy = None
-            if self.copies and (cut is not None or len(self.crashes) < MAX_FOLDER_COPIES):
+            if self.copies and (cut is not None or len(self.crashes) < MAX_CRASH_FOLDER_COPIES):
                 disk.copy_to(copy := disk.path.with_name(f"{host.name}.crash-{len(self.crashes) + 1}"))
             self.crashes.append(
                 CrashRecord(
@@ -422,14 +422,14 @@ class SweepRun(trio.abc.Instrument):
         there is no such state."""
         rng = host.system.simulation.rng("states", cut.number)
         if cut.loss in NAMED_CRASH_LOSSES:
-            self.states = DiskStates(disk.unsynced(), rng) if cut.loss == "lost" and cut is self.cuts[-1] else None
+            self.states = DiskCrashStates(disk.unsynced(), rng) if cut.loss == "lost" and cut is self.cuts[-1] else None
             return None
         unsynced = disk.unsynced()
         if cut.known is not None:
             if cut.known[0] == unsynced.shape():
                 return cut.known[1]
             self.gaps.add("some states of files whose writes differ from run to run")
-        found = next((state for name, state in DiskStates(unsynced, rng) if name == cut.loss), None)
+        found = next((state for name, state in DiskCrashStates(unsynced, rng) if name == cut.loss), None)
         if found is None and cut.known is None:
             self._no_state = f"Point {cut.number} has no {cut.loss}."
         return found

@@ -12,7 +12,7 @@ import trio
 
 from shardkv.tools.testkit.world.base.latency import STALL_AFTER_SEND_RANGE_S
 from shardkv.tools.testkit.world.base.system import HostCoreState
-from shardkv.tools.testkit.world.base.user_code import calling_line
+from shardkv.tools.testkit.world.base.user_code import calling_user_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
 from shardkv.tools.testkit.world.sweeps.sweep_run import FILE_CALL_POINT_SERIES, PAUSE_DURATION_S, SweepRun
@@ -59,7 +59,7 @@ class ThreadPoints:
             )
         if can_be_abandoned:  # the caller's own task stands in for the thread, so it could not leave one that is held
             return
-        line = None if host.on_asyncio else calling_line(sys._getframe(1))  # there a pool's task makes the call
+        line = None if host.on_asyncio else calling_user_line(sys._getframe(1))  # there a pool's task makes the call
         where = f" before it calls {name}{f', at {line}' if line else ''}"
         if run.offer_fault(host.name, where, ("pause",), series=FILE_CALL_POINT_SERIES):
             run.record_fault(
