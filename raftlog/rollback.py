@@ -156,7 +156,8 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
 
 
 def _rollback_probe(state: CoreState, leader: Leader, progress: Progress) -> AppendEntries:
-    """Return the check for this peer. It has a context of its own, so that no other refusal is taken for its answer."""
+    """Return the empty append that tests whether a follower still has what it acknowledged, and create it if needed.
+    It has a context of its own, so that no other refusal is taken for its answer."""
     if progress.check is None or progress.check.prev != progress.acknowledged:
         context = leadership.begin_heartbeat_round(leader, state.now)
         leadership.begin_heartbeat_round(leader, state.now)  # for the appends that follow

@@ -68,6 +68,7 @@ from shardkv.store.failpoints import DurableStepFailpoints, durable_step_failpoi
 from shardkv.store.records import u64
 
 SnapshotId = tuple[int, LogId]
+"""What identifies a snapshot: a hash of the sender's incarnation and transaction id, and the last applied entry."""
 
 
 # --- chunks ----------------------------------------------------------------------------------------------------------

@@ -47,8 +47,8 @@ class _CommitTurn:
 
 
 class BufferedWriteTxn:
-    """A transaction that buffers its writes in memory, on top of the last commit. It has the `get`, `put` and `delete`
-    of a `WriteTxn`. Call `end` before committing the draft, and also if it is discarded."""
+    """A *draft*: a transaction that buffers its writes in memory, on top of the last commit. It has the `get`, `put`
+    and `delete` of a `WriteTxn`. Call `end` before committing the draft, and also if it is discarded."""
 
     __slots__ = ("_dbs", "_txn", "_writes", "end", "new_bytes", "number", "turn")
 

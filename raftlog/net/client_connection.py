@@ -30,7 +30,8 @@ ADMIT_DELAY_PER_ABANDONED_REQUEST_S = 50e-6
 """How long new clients of a token are delayed for each request that is still unanswered when a client of that token
 disconnects. Such requests count toward no limit, and the peer needs time to drop them."""
 LARGE_BACKLOG_BYTES = 64 << 10
-"""A client with this many bytes in unanswered requests is told that the server is working on them."""
+"""A client with this many bytes in unanswered requests is told that the server is working on them. One with this many
+in unread replies is paused while the unread replies of the whole port are at `unread_all_max`."""
 UNREAD_REPLY_GRACE_BYTES = 512 << 10
 """How many bytes of replies may always be queued for a client that is already behind with reading. Replies to writes
 cannot be postponed."""

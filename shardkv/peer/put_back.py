@@ -142,8 +142,8 @@ def _read_progress(log: Path) -> LogProgress:
 
 
 def _read_progress_of_copies(directory: Path, copies: Sequence[Path]) -> list[LogProgress]:
-    """Read the promises of each copy. Raises `StoreError` unless they can be compared with those of the directory's
-    log/."""
+    """Read the `LogProgress` of each copy. Raises `StoreError` unless they can be compared with those of the
+    directory's log/."""
     if any(_database_peer_identity(copy / "log") != _database_peer_identity(directory / "log") for copy in copies):
         raise StoreError("a copy is of another disk")
     return [_read_progress(copy / "log") for copy in copies]

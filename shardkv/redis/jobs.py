@@ -45,7 +45,7 @@ class ReplyTooLarge(RedisError):
 
 
 async def _read_leading_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
-    """Read a prefix of `keys`, at least one key, and return what `GetStep`s would.
+    """Read the first few of `keys`, at least one, and return what `GetStep`s would.
 
     The keys are read at one moment, in one group, and their values have at most 1 MiB. (`Client.get_many` has no such
     limit.) Raises `KvError`.

@@ -155,7 +155,8 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
 
 
 def _preload_fork_server(half: str) -> None:
-    """Let the fork server import what this half of a test needs, while this process imports the test kit."""
+    """Let the fork server import what the real or the simulated case of a test needs, while this process imports the
+    test kit."""
     from shardkv.tools.cluster.fork_server import get_or_start_fork_server, preload_peer_modules
 
     with suppress(OSError):  # the call that needs the server tries again, and reports the error

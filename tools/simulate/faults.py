@@ -760,7 +760,7 @@ def _client_side_reconfigurers(nemesis: Nemesis) -> dict[str, RandomReconfigurer
 
 @register_fault("crash a controller", 1.5)
 async def crash_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
-    """Crash a controller in the middle of whatever it does."""
+    """Crash a controller that runs on a client's host, in the middle of whatever it does."""
     alive = _client_side_reconfigurers(nemesis)
     if alive:
         rng.choice(list(alive.values())).crash()

@@ -73,7 +73,7 @@ _EXPIRE_CONDITION_TEXTS = {
     IF_EXPIRY_EARLIER: "that is earlier",
 }
 CHUNK_KEY_ROW_TAG = b"\0"
-"""The first byte of a row's name in a chunk of a shard."""
+"""In a chunk of a shard, the first byte of the name of each row that holds a key."""
 MAX_LISTED_TXN_KEYS = 3
 """In the history of one key, a transaction's other keys are named if it has at most this many keys."""
 

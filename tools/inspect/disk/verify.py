@@ -263,8 +263,8 @@ def _describe_damaged_record(kind: str, table: str, record: bytes) -> str:
 def _check_log(
     log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: ComparisonDataWanted
 ) -> UnappliedMembershipsAndMoves | None:
-    """Add the log's findings and digests to `report`. Return what follows the stored state, or None if that was not
-    read."""
+    """Add the log's findings and digests to `report`. Return the membership changes and shard moves in the entries
+    after the stored state, or None if those were not read."""
     read_start_count(log)  # raises if the record is damaged
     _check_journal(log, report)
     applied, _, _ = read_applied(meta)

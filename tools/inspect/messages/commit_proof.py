@@ -155,7 +155,8 @@ def _quorum_logs(logs: tuple[LogShape, ...]) -> dict[int, LogShape]:
 
 
 def _is_proven_committed(at: LogId, counted: dict[int, LogShape], *, stopped: bool) -> bool:
-    """Return whether the module's second or third proof holds for an entry. `stopped` means that no peer runs."""
+    """Return whether a majority of the voters holds the entry `at` and cannot lose it: either they are still in its
+    term, or all voters are stopped and none has a rival entry. `stopped` means that no peer runs."""
     holders = [log for log in counted.values() if log.holds(at)]
     # While members change, the holders may differ about the voters. Then the proof must hold for each of them.
     electorates = {frozenset(dict(log.voters)) for log in holders if log.voters}

@@ -76,7 +76,7 @@ def loss_accepting_actions(records: ControllerRecords | None, abandoned: Sequenc
 
 
 def accepted_loss_note(actions: Sequence[str], keys: LostKeyCount, *, over_network: bool) -> Finding:
-    """Return the note that the operator accepted a loss by the actions `actions`, with the number of lost keys if that
+    """Return the note that the operator accepted a loss by `actions`, with the number of lost keys if that
     is known."""
     text = f"a loss was accepted by {join_words(actions) or 'giving up a copy of a shard'}: "
     if keys.total:

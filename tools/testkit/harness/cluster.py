@@ -861,7 +861,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def _compacting(self, gid: int) -> AbstractAsyncContextManager[CompactFunction]:
-        """Provide the `CompactFunction` function of this group's peers for a block."""
+        """Provide the `CompactFunction` of this group's peers for a block."""
 
     @abstractmethod
     def _check_audit(self) -> None:

@@ -71,7 +71,7 @@ async def snapshot_real_peers(
 
 @asynccontextmanager
 async def open_compact_function(cluster: LocalCluster) -> AsyncIterator[CompactFunction]:
-    """Provide the `CompactFunction` function of real peers for a block."""
+    """Provide the `CompactFunction` of real peers for a block."""
 
     async def compact(name: str, index: int, prepare: bool) -> tuple[bool, int]:
         try:

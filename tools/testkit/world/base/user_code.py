@@ -45,7 +45,7 @@ def calling_user_line(frame: FrameType | None) -> SourceLine | None:
 
 
 def _user_and_library_frames(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
-    # Trio's loop; its callers are outside of the world.
+    # Stop at `unrolled_run`, which is Trio's loop, because its callers are outside of the world.
     while frame is not None and (code := frame.f_code).co_name != "unrolled_run":
         # Most frames are our own, and Python has to search for a frame's line. Each file call comes here.
         if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", code.co_filename):
