@@ -93,7 +93,7 @@ def require_feature_level_for_repair(level: int, what: str) -> None:
         )
 
 
-async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIMEOUT_S) -> ShardListing:
+async def fetch_shard_listing(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIMEOUT_S) -> ShardListing:
     """Ask a group for its shards and their states, through its log, so that the answer is up to date.
 
     Raises `Unavailable` if it does not answer, `Refused` if it refuses, and `CodecError` if its reply is malformed.
@@ -108,7 +108,7 @@ async def fetch_holdings(group: ShardGroup, deadline_s: float = REPAIR_CALL_TIME
 async def answers_with_full_shard_copy(group: ShardGroup, deadline_s: float = LOST_GROUP_PROBE_TIMEOUT_S) -> bool:
     """Return whether the group answers in time with a served or frozen copy of any shard, and so is not lost."""
     try:
-        held = await fetch_holdings(group, deadline_s)
+        held = await fetch_shard_listing(group, deadline_s)
     except (Unavailable, Refused):
         return False
     return any(_has_full_copy(held, shard) for shard in held.shards)
@@ -143,7 +143,7 @@ def decide_owners(
     decision = OwnershipDecision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
-    by_shard = _holdings_by_shard(answers)
+    by_shard = _listed_copies_by_shard(answers)
     for shard in range(shards):
         records = by_shard.get(shard, {})
         owner = _latest_copy_holder_if_certain(shard, records, answers.keys(), lost)
@@ -181,7 +181,7 @@ def decide_owners(
     return decision
 
 
-def _holdings_by_shard(answers: Mapping[int, ShardListing]) -> dict[int, dict[int, ListedShard]]:
+def _listed_copies_by_shard(answers: Mapping[int, ShardListing]) -> dict[int, dict[int, ListedShard]]:
     """Regroup the groups' answers as {shard: {gid: record}}."""
     by_shard: dict[int, dict[int, ListedShard]] = {}
     for gid, held in answers.items():
@@ -265,7 +265,7 @@ def _target_may_have_served(
 # --- the rebuild -----------------------------------------------------------------------------------------------------
 
 
-class _HoldingsAndOwners(NamedTuple):
+class _ListingsAndOwners(NamedTuple):
     answers: dict[int, ShardListing]
     decision: OwnershipDecision
 
@@ -324,7 +324,7 @@ class Rebuild:
             posted = await self._post(survey, current, request)
         return await controller.finish_repair(posted)
 
-    async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _HoldingsAndOwners:
+    async def _survey_in_new_epoch(self, request: bytes, now_ms: int) -> _ListingsAndOwners:
         """Survey the groups twice: first to see that a rebuild can succeed, then to shut out older controllers."""
         await self._check_groups()
         trial = await self._survey(0)
@@ -341,7 +341,7 @@ class Rebuild:
         self._require_no_stand_in(survey)
         return survey
 
-    async def _post(self, survey: _HoldingsAndOwners, current: ShardConfig, request: bytes) -> ConfigState:
+    async def _post(self, survey: _ListingsAndOwners, current: ShardConfig, request: bytes) -> ConfigState:
         """Store the cleanup tasks, and post the configuration, that follow from the survey."""
         controller = self._controller
         answers, decision = survey
@@ -403,7 +403,7 @@ class Rebuild:
         await for_all_groups_joining_errors(list(self._groups()), self._peers.require_one_group)
         await for_all_groups_joining_errors(sorted(self._lost & self._groups().keys()), self._require_lost)
 
-    def _require_no_stand_in(self, survey: _HoldingsAndOwners) -> None:
+    def _require_no_stand_in(self, survey: _ListingsAndOwners) -> None:
         """Raise `Refused` if shards may look lost only because a group that has left answers for a silent one."""
         if survey.decision.orphans:
             for gid, held in survey.answers.items():
@@ -420,7 +420,7 @@ class Rebuild:
         """Return the addresses of all known groups that are not retired."""
         return {gid: self._peers.of(gid) for gid in sorted(self._peers.gids() - self._retired)}
 
-    async def _survey(self, epoch: int) -> _HoldingsAndOwners:
+    async def _survey(self, epoch: int) -> _ListingsAndOwners:
         """Ask all groups that are not lost, including those that become known meanwhile, and decide on the owners.
 
         Unless `epoch` is 0, each group refuses older controllers from then on, so its answer stays true. Raises
@@ -430,11 +430,11 @@ class Rebuild:
         until = trio.current_time() + WAIT_FOR_MORE_GROUPS_S
         while True:
             unasked = {gid: at for gid, at in self._groups().items() if gid not in answers and gid not in self._lost}
-            answers |= await self._ask_for_holdings(unasked, epoch)
+            answers |= await self._ask_for_listings(unasked, epoch)
             if self._groups().keys() - answers.keys() - self._lost:
                 continue  # another group has called meanwhile, and may have a later copy
             try:
-                return _HoldingsAndOwners(
+                return _ListingsAndOwners(
                     answers, decide_owners(self._controller.shards, answers, self._lost, self._retired)
                 )
             except OwnerUnknown as unclear:
@@ -447,7 +447,7 @@ class Rebuild:
                     raise
                 await trio.sleep(0.1)
 
-    async def _ask_for_holdings(self, groups: PeerAddressesByGid, epoch: int) -> dict[int, ShardListing]:
+    async def _ask_for_listings(self, groups: PeerAddressesByGid, epoch: int) -> dict[int, ShardListing]:
         answers: dict[int, ShardListing] = {}
         refusals: list[Refused] = []
 
@@ -456,7 +456,7 @@ class Rebuild:
             try:
                 await raise_group_level(group, self._level.committed(), REPAIR_CALL_TIMEOUT_S)
                 level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=REPAIR_CALL_TIMEOUT_S))
-                answers[gid] = await fetch_holdings(GroupInEpoch(group, epoch))
+                answers[gid] = await fetch_shard_listing(GroupInEpoch(group, epoch))
                 # A group that never held a shard may have been created at any level, which says nothing about the
                 # cluster's.
                 self._highest = max(self._highest, level if answers[gid].shards else 0)

@@ -24,7 +24,7 @@ from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.groups import MAX_GROUP_CALL_TIMEOUT_S, ShardGroup
 from shardkv.ctrler.rebuild import (
     REPAIR_CALL_TIMEOUT_S,
-    fetch_holdings,
+    fetch_shard_listing,
     format_numbers,
     require_feature_level_for_repair,
 )
@@ -207,7 +207,7 @@ async def _queue_frozen_copy_cleanup(controller: Controller, config: ShardConfig
     tasks: set[CleanupTask] = set()
     for group in await controller.directory.groups(config):
         with suppress(Unavailable, Refused):  # a copy that is not deleted only takes space
-            records = (await fetch_holdings(group)).shards
+            records = (await fetch_shard_listing(group)).shards
             frozen = [shard for shard in shards if shard in records and records[shard].state == State.FROZEN]
             # A copy with a later number was frozen after the recovery, by a move that may still need it.
             tasks |= {
@@ -298,15 +298,14 @@ async def _serve_held_copies_again(
     await controller.cleaner.change_tasks(
         lambda tasks: frozenset(task for task in tasks if task.gid != group.gid or task.shard not in shards)
     )
-    records = (await fetch_holdings(group)).shards
+    records = (await fetch_shard_listing(group)).shards
     for shard in sorted(shards):
         record = records.get(shard)
         # The cleanup may have deleted the copy meanwhile. A served one is fine: an earlier try may have kept it.
         if record is None or record.state not in (State.FROZEN, State.SERVING):
             raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
-        await raise_shard_version_floor(
-            group, shard, num
-        )  # the lost group may have used the next versions for other values
+        # The lost group may have used the next versions for other values.
+        await raise_shard_version_floor(group, shard, num)
         body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=REPAIR_CALL_TIMEOUT_S)
         if (reply := decode_reply(body, 0)).code is not Code.OK:
             raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")

@@ -60,7 +60,7 @@ _SNAPSHOT_REPLY_TAG: Final = 9
 _STATE_HASH_TAG: Final = 10
 _LEADER_LOST_TAG: Final = 15
 # Flags that were added later are in the tag, so a message without them keeps the form that older programs read.
-VOTE_REPLY_BEHIND_TAG = 11
+VOTE_REPLY_VOTER_BEHIND_TAG = 11
 """The tag of a `VoteReply` with `behind`."""
 HEARTBEAT_TAGS_BY_FLAGS = {(False, False): 5, (True, False): 12, (False, True): 13, (True, True): 14}
 """The tags of a `Heartbeat`, by `needed` and `no_lease`."""
@@ -405,7 +405,7 @@ def encode_message(message: Message) -> list[Any]:
         case RequestVote(term, last, pre, transfer):
             return [_REQUEST_VOTE_TAG, term, pack_log_id(last), pre, transfer]
         case VoteReply(term, granted, pre, time_ms, wall_ms, behind):
-            return [VOTE_REPLY_BEHIND_TAG if behind else _VOTE_REPLY_TAG, term, granted, pre, time_ms, wall_ms]
+            return [VOTE_REPLY_VOTER_BEHIND_TAG if behind else _VOTE_REPLY_TAG, term, granted, pre, time_ms, wall_ms]
         case AppendEntries(term, prev, entries, commit, context):
             packed = [pack_entry(e) for e in entries]
             return [_APPEND_ENTRIES_TAG, term, pack_log_id(prev), packed, commit, context]
@@ -536,7 +536,7 @@ _MESSAGE_DECODERS_BY_TAG: dict[int, tuple[int, Callable[..., Message]]] = {
         ),
     ),
     _VOTE_REPLY_TAG: (5, _decode_vote_reply),
-    VOTE_REPLY_BEHIND_TAG: (5, partial(_decode_vote_reply, behind=True)),
+    VOTE_REPLY_VOTER_BEHIND_TAG: (5, partial(_decode_vote_reply, behind=True)),
     _APPEND_ENTRIES_TAG: (5, _decode_append_entries),
     _APPEND_REPLY_TAG: (7, _decode_append_reply),
     **{tag: (6, partial(_decode_heartbeat, flags)) for flags, tag in HEARTBEAT_TAGS_BY_FLAGS.items()},

@@ -139,7 +139,7 @@ def write_lock(path: Path, keep_waiting: Callable[[], bool] | None) -> Iterator[
     returns False. If `keep_waiting` is None, it raises at once instead of waiting."""
     handle = _open_directory(path)
     try:
-        if not _try_write_lock(handle, keep_waiting):
+        if not _wait_for_write_lock(handle, keep_waiting):
             raise CannotOpen(f"{path} is locked by another process")
         yield
     finally:
@@ -147,7 +147,7 @@ def write_lock(path: Path, keep_waiting: Callable[[], bool] | None) -> Iterator[
         end_ownership(handle)
 
 
-def _try_write_lock(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
+def _wait_for_write_lock(handle: int, keep_waiting: Callable[[], bool] | None) -> bool:
     """Take the write lock, or return False.
 
     `flock` has no timeout, and polling would starve behind busy writers. So another thread waits, with a copy of the

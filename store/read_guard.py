@@ -45,9 +45,8 @@ class ReadGuard:
             undo.callback(engine.close)
             # A writer has checked its own lock file, and a slow commit of it would look like a stale one.
             if not (self.lock and self._writer is WriterLockFileStatus.UNKNOWN and _lock_file_lags(engine)):
-                self._lock_file = self._lock_file or _file_identity_or_none(
-                    self.path / LOCK_FILE
-                )  # the opening may have made it
+                # The opening may have made it.
+                self._lock_file = self._lock_file or _file_identity_or_none(self.path / LOCK_FILE)
                 undo.pop_all()
                 return engine
         self.lock = False

@@ -56,7 +56,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
 from shardkv.store.directory import chown_new_paths_like_parent
-from shardkv.systems import end_on_sigint, end_on_sigterm, restore_sigint_handler
+from shardkv.systems import end_on_sigint, make_sigterm_fatal_if_pid_1, restore_sigint_handler
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_shard_count_mismatch
 from shardkv.tools.cluster.files.toml_file import SettingsError, permission_warning
 
@@ -393,9 +393,8 @@ def _require_nonempty_data_directory(settings: PeerSettings, file: Path) -> None
     if not has_data(settings.directory):
         lost = data_lost_text(settings.name, settings.directory, settings.settings_folder)
         first = f"its first start of all needs --new: `{command('shardkv serve --new', file)}`"
-        raise CannotOpen(
-            f"{lost.removeprefix(f'{settings.name}: ')}; {first}"
-        )  # `_serve_and_return_exit_code` adds the name
+        # `_serve_and_return_exit_code` adds the name.
+        raise CannotOpen(f"{lost.removeprefix(f'{settings.name}: ')}; {first}")
 
 
 def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], None]) -> None:
@@ -491,7 +490,7 @@ def prepare(arguments: Sequence[str]) -> None:
 def main(arguments: list[str] | None = None, host: PeerRunAndCreateFactory | None = None) -> int:
     """Run a peer from the command line that `shardkv up` uses, and return the exit code: `python -m shardkv.tools.serve
     FILE [--json] [--new] [--failpoints[=SPEC,...]] [--pid-fd=N]`."""
-    end_on_sigterm()
+    make_sigterm_fatal_if_pid_1()
     gc.set_threshold(100_000)  # loading makes fewer objects, and hardly any garbage
     words = list(sys.argv[1:] if arguments is None else arguments)
     files = [word for word in words if not word.startswith("--")]

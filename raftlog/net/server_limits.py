@@ -31,7 +31,7 @@ class ServerLimits:
     """The most clients with the same token. It does not apply to callers without a token, or to an administrator's
     calls about the peer itself."""
     turn_ms: int = 1
-    """How long the server works for one token before others have their turn. See `Quota`."""
+    """How long the server works for one token before others have their turn. See `TokenQuota`."""
     turn_requests: int = 64
     """How many requests the server takes from one token in one turn. With fewer, others wait less and a busy token gets
     less done."""

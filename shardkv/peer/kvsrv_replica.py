@@ -12,7 +12,7 @@ import trio
 from shardkv.machine.kv_machine import VersionedMachine, kvsrv_tables
 from shardkv.peer.disk import open_shrinking_if_needed
 from shardkv.peer.kvsrv import KvServer
-from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.replica import PeerLogEvent, Replica, ShardConfigReader, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
@@ -60,7 +60,7 @@ class KvsrvReplica(Replica):
             self._engine = open_shrinking_if_needed(path, tables, stamp, map_bytes=settings.map_bytes)
         except (DamagedFile, CorruptRecord) as error:
             raise DamagedFile(f"{error}. If you have the file, put it back. {settings.lost_disk_advice()}") from error
-        self.databases = OpenDatabases(settings.directory, (self._engine,))
+        self.databases = DatabaseFileGuard(settings.directory, (self._engine,))
         self._writer = ThreadWriter(self._engine, self.fatal, name="state", reserve=Reserve(self._engine))
         self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)
         with self.reading() as txn:

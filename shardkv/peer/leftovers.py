@@ -18,7 +18,7 @@ from pathlib import Path
 
 from shardkv.peer.rescue_marker import databases_already_put_back, is_source_of_rescued_copy
 from shardkv.places import UNFINISHED_RESCUE_PREFIX
-from shardkv.store.data_file import check_meta_and_length, table_names
+from shardkv.store.data_file import check_meta_and_pages_if_short, table_names
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -62,7 +62,7 @@ def delete_leftovers_already_copied(directory: Path) -> None:
 def _has_intact_records(database: Path) -> bool:
     """Return whether an unused database has all its records, with right checksums. Raises `StoreError` or `OSError`."""
     tables = sorted(set[str]().union(*table_names(database)))
-    if not tables or check_meta_and_length(database) is not None:
+    if not tables or check_meta_and_pages_if_short(database) is not None:
         return False
     with closing(LmdbEngine.open_readonly(database, tables, lock=False, check=False)) as engine:
         return all(payload is not None for table in tables for _, payload in engine.salvage(table))

@@ -36,13 +36,13 @@ MetricFamily = tuple[str, str, str, list[Sample]]
 """The name, type, description and samples of a metric."""
 
 
-def _single_sample_list(value: float) -> list[Sample]:
+def _sample(value: float) -> list[Sample]:
     """Return the sample list of a metric that has one value and no labels."""
     return [({}, value)]
 
 
 def _health_family(*, is_ok: bool) -> MetricFamily:
-    return "shardkv_healthy", "gauge", "1 if the peer can do its part.", _single_sample_list(is_ok)
+    return "shardkv_healthy", "gauge", "1 if the peer can do its part.", _sample(is_ok)
 
 
 def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iterator[MetricFamily]:
@@ -50,93 +50,43 @@ def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) 
     named = {"name": status["name"], "cluster": status["cluster"], "gid": status["gid"], "peer": status["peer"]}
     yield "shardkv_peer", "info", "Who this peer is.", [(named, 1)]
     yield _health_family(is_ok=status["health"] == "ok")
-    yield "shardkv_leader", "gauge", "1 if it leads its group.", _single_sample_list(status["role"] == "leader")
-    yield "shardkv_term", "gauge", "Its Raft term.", _single_sample_list(status["term"])
-    yield (
-        "shardkv_commit_index",
-        "gauge",
-        "The last log entry known to be committed.",
-        _single_sample_list(status["commit"]),
-    )
-    yield "shardkv_applied_index", "gauge", "The last log entry applied.", _single_sample_list(status["applied"][1])
-    yield "shardkv_last_index", "gauge", "The last log entry.", _single_sample_list(status["last"][1])
-    yield "shardkv_log_bytes", "gauge", "Size of the log.", _single_sample_list(status["log_bytes"])
-    yield (
-        "shardkv_state_bytes",
-        "gauge",
-        "Size of the state on the disk.",
-        _single_sample_list(status["map_used_bytes"]),
-    )
-    yield (
-        "shardkv_pending_bytes",
-        "gauge",
-        "Changes that are not in state/ yet.",
-        _single_sample_list(status["pending_bytes"]),
-    )
-    yield "shardkv_no_space", "gauge", "1 if only deletes are accepted.", _single_sample_list(status["no_space"])
-    yield "shardkv_snapshots", "counter", "Snapshots installed.", _single_sample_list(status["snapshots"])
-    yield "shardkv_disk_commits", "counter", "Commits to the disk.", _single_sample_list(status["commits"])
-    yield (
-        "shardkv_commit_seconds",
-        "gauge",
-        "How long the last commits took on average.",
-        _single_sample_list(status["commit_s"]),
-    )
-    yield "shardkv_messages_sent", "counter", "Messages to other peers.", _single_sample_list(status["messages_sent"])
+    yield "shardkv_leader", "gauge", "1 if it leads its group.", _sample(status["role"] == "leader")
+    yield "shardkv_term", "gauge", "Its Raft term.", _sample(status["term"])
+    yield "shardkv_commit_index", "gauge", "The last log entry known to be committed.", _sample(status["commit"])
+    yield "shardkv_applied_index", "gauge", "The last log entry applied.", _sample(status["applied"][1])
+    yield "shardkv_last_index", "gauge", "The last log entry.", _sample(status["last"][1])
+    yield "shardkv_log_bytes", "gauge", "Size of the log.", _sample(status["log_bytes"])
+    yield "shardkv_state_bytes", "gauge", "Size of the state on the disk.", _sample(status["map_used_bytes"])
+    yield "shardkv_pending_bytes", "gauge", "Changes that are not in state/ yet.", _sample(status["pending_bytes"])
+    yield "shardkv_no_space", "gauge", "1 if only deletes are accepted.", _sample(status["no_space"])
+    yield "shardkv_snapshots", "counter", "Snapshots installed.", _sample(status["snapshots"])
+    yield "shardkv_disk_commits", "counter", "Commits to the disk.", _sample(status["commits"])
+    yield "shardkv_commit_seconds", "gauge", "How long the last commits took on average.", _sample(status["commit_s"])
+    yield "shardkv_messages_sent", "counter", "Messages to other peers.", _sample(status["messages_sent"])
     yield "shardkv_shards", "gauge", "Shards by state.", [({"state": key}, shards[key]) for key in sorted(shards)]
-    yield "shardkv_keys", "gauge", "Keys in its shards.", _single_sample_list(keys)
-    yield "shardkv_connections", "gauge", "Open connections.", _single_sample_list(port["connections"])
-    yield "shardkv_clients", "gauge", "Connected clients.", _single_sample_list(port["clients"])
-    yield (
-        "shardkv_waiting_requests",
-        "gauge",
-        "Requests that are not answered yet.",
-        _single_sample_list(port["waiting"]),
-    )
-    yield (
-        "shardkv_refused_connections",
-        "counter",
-        "Connections that were refused.",
-        _single_sample_list(port["refused"]),
-    )
+    yield "shardkv_keys", "gauge", "Keys in its shards.", _sample(keys)
+    yield "shardkv_connections", "gauge", "Open connections.", _sample(port["connections"])
+    yield "shardkv_clients", "gauge", "Connected clients.", _sample(port["clients"])
+    yield "shardkv_waiting_requests", "gauge", "Requests that are not answered yet.", _sample(port["waiting"])
+    yield "shardkv_refused_connections", "counter", "Connections that were refused.", _sample(port["refused"])
     yield (
         "shardkv_refusing_clients",
         "gauge",
         "1 while new clients are refused.",
-        _single_sample_list(int(bool(port.get("refusing")))),
+        _sample(int(bool(port.get("refusing")))),
     )
     cut: list[Sample] = [({"why": why}, count) for why, count in sorted(port["cut"].items())]
     yield "shardkv_cut_connections", "counter", "Connections that ended because of a limit.", cut
-    yield "shardkv_requests", "counter", "Requests answered.", _single_sample_list(port["answered"])
-    yield (
-        "shardkv_request_seconds",
-        "counter",
-        "Time that all of them took together.",
-        _single_sample_list(port["answered_s"]),
-    )
+    yield "shardkv_requests", "counter", "Requests answered.", _sample(port["answered"])
+    yield "shardkv_request_seconds", "counter", "Time that all of them took together.", _sample(port["answered_s"])
     if port["certificate"] is not None:
         about = "When its certificate or its authority's expires, in unix time."
-        yield (
-            "shardkv_certificate_expiry_seconds",
-            "gauge",
-            about,
-            _single_sample_list(port["certificate"]["expires_s"]),
-        )
+        yield "shardkv_certificate_expiry_seconds", "gauge", about, _sample(port["certificate"]["expires_s"])
     if "controllers_unheard_s" in status:
         about = "Time since the controllers last told it the tokens."
-        yield (
-            "shardkv_controllers_unheard_seconds",
-            "gauge",
-            about,
-            _single_sample_list(status["controllers_unheard_s"]),
-        )
+        yield "shardkv_controllers_unheard_seconds", "gauge", about, _sample(status["controllers_unheard_s"])
     if "free_bytes" in status:
-        yield (
-            "shardkv_free_bytes",
-            "gauge",
-            "How much its databases can still grow.",
-            _single_sample_list(status["free_bytes"]),
-        )
+        yield "shardkv_free_bytes", "gauge", "How much its databases can still grow.", _sample(status["free_bytes"])
     yield from _group_families(status)
 
 
@@ -145,13 +95,8 @@ def _group_families(status: BriefStatus) -> Iterator[MetricFamily]:
     alone = [[status["peer"], True, None]]  # a kvsrv lists no members
     members = [Member(*row) for row in status.get("members", alone)]
     voters = {member.peer for member in members if member.votes}
-    yield (
-        "shardkv_has_leader",
-        "gauge",
-        "1 if it leads, or hears a leader.",
-        _single_sample_list(status["leader"] is not None),
-    )
-    yield "shardkv_voters", "gauge", "Voters of its group.", _single_sample_list(len(voters))
+    yield "shardkv_has_leader", "gauge", "1 if it leads, or hears a leader.", _sample(status["leader"] is not None)
+    yield "shardkv_voters", "gauge", "Voters of its group.", _sample(len(voters))
     if status["role"] == "leader":  # only a leader knows how the other members are
         yield from _member_families(status, voters)
 
@@ -164,12 +109,7 @@ def _member_families(status: BriefStatus, voters: set[int]) -> Iterator[MetricFa
     working_voters = sum(member.peer in voters and member.problem is None for member in members)
     # Negative if the working voters are no majority any more.
     spare = further_failures_tolerated(len(voters), working_voters)
-    yield (
-        "shardkv_survives_failures",
-        "gauge",
-        "How many more voters of its group may fail.",
-        _single_sample_list(max(0, spare)),
-    )
+    yield "shardkv_survives_failures", "gauge", "How many more voters of its group may fail.", _sample(max(0, spare))
     lags: list[Sample] = [({"member": member.peer}, member.lag) for member in members]
     yield "shardkv_member_lag_entries", "gauge", "Committed entries that a member lacks.", lags
     problems: list[Sample] = []

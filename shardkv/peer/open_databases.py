@@ -23,7 +23,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.rescue import check_copy_not_replaced, copy_databases
 
 
-class OpenDatabases:
+class DatabaseFileGuard:
     """The open databases of the peer in `directory`. Engines other than LMDB's are ignored."""
 
     def __init__(self, directory: Path, engines: Sequence[PeerEngine]) -> None:

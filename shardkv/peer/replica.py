@@ -30,7 +30,7 @@ from shardkv.peer.address_book import AddressBook
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import PeerEngine, PeerWriter
 from shardkv.peer.members import GroupMembers
-from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.output import wait_for_output
 from shardkv.peer.ports import reword_token_refusal
 from shardkv.peer.settings import PeerSettings
@@ -89,7 +89,7 @@ class Replica(ABC):
     level: FeatureLevelControl
     engines: Sequence[PeerEngine]
     """Its databases. The last one is state/."""
-    databases: OpenDatabases
+    databases: DatabaseFileGuard
     """The object that detects whether the files of `engines` were deleted, and copies them."""
     writers: Sequence[tuple[PeerWriter, float]]
     """The writers of `engines`, each with the seconds that a commit may take. Clients wait for the first one."""

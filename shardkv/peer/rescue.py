@@ -19,7 +19,7 @@ import trio
 
 from shardkv.errors import flatten_exception_group
 from shardkv.peer.disk import record_log_fork
-from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.replica import PeerLogEvent, Replica
 from shardkv.peer.rescue_marker import put_back_advice
 from shardkv.peer.settings import PeerSettings
@@ -66,7 +66,7 @@ async def rescuing_after_errors(
         yield
     except Exception as error:  # tidy: whatever ends the peer, its open files may be the last copy of its data
         engines = writable_engines_open_in(settings.directory)
-        databases = OpenDatabases(settings.directory, engines)
+        databases = DatabaseFileGuard(settings.directory, engines)
         if not (gone := databases.gone()):
             raise
         on_event({"event": "trouble", "text": str(flatten_exception_group(error)[0])})

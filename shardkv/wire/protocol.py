@@ -98,8 +98,6 @@ class LockTurnAction(IntEnum):
 CONTROLLER_METHOD_NUMBERS = range(32, 64)
 """The calls of the controllers, which `shardkv.ctrler.methods` defines."""
 
-VERSION = 1
-
 
 # --- commands --------------------------------------------------------------------------------------------------------
 

@@ -37,7 +37,7 @@ from shardkv.redis.commands import build_key_command_table
 from shardkv.redis.patterns import compile_glob
 from shardkv.redis.protocol import MAX_REDIS_COMMAND_BYTES, CommandReader, encode
 from shardkv.redis.scripts import KNOWN_SCRIPTS_BY_SHA1
-from shardkv.store.data_file import check_meta_and_length, find_page_damage
+from shardkv.store.data_file import check_meta_and_pages_if_short, find_page_damage
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -334,7 +334,7 @@ def _data_file(data: bytes) -> None:
     """What checks a file of LMDB before LMDB opens it."""
     with TemporaryDirectory() as folder:
         Path(folder, DATA_FILE).write_bytes(data)
-        check_meta_and_length(Path(folder))
+        check_meta_and_pages_if_short(Path(folder))
         find_page_damage(Path(folder))
 
 

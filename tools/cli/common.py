@@ -334,8 +334,8 @@ def resolve_addresses_and_token(folder: Path | None, connect: str | None) -> Kno
 
 
 def run_with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]], *, blocks: bool = True) -> T:
-    """Connect to the cluster `known`, run `work` on it in an event loop, and return its result. See `run` for errors
-    and `blocks`."""
+    """Connect to the cluster `known`, run `work` on it in an event loop, and return its result. See `run_async_or_fail`
+    for errors and `blocks`."""
     from shardkv.tools.cluster.remote.running import open_cluster
 
     async def opened() -> T:

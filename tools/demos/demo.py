@@ -214,12 +214,8 @@ async def run_demo(
     return outcome
 
 
-def _peer_directories(folder: Path) -> list[Path]:
-    return peer_directories(folder)
-
-
 def _verify_disks(folder: Path, outcome: DemoResult, tell: StepReporter) -> None:
-    directories = _peer_directories(folder)
+    directories = peer_directories(folder)
     found = problem_texts_by_place(directories)
     wrong = [f"{place}: {finding}" for place, texts in found.items() for finding in texts]
     outcome.findings += wrong

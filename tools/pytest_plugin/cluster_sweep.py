@@ -22,7 +22,7 @@ from shardkv.tools.pytest_plugin.items import (
     uses_fixture,
 )
 from shardkv.tools.pytest_plugin.options import available_option_name, option_value
-from shardkv.tools.pytest_plugin.replay import reporting_sweep_on_ctrl_c, rerun_unreported
+from shardkv.tools.pytest_plugin.replay import handling_sweep_interruption, rerun_unreported
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
@@ -111,7 +111,7 @@ def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:
         sweep.most = sweep.most_failures = None
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
     with (
-        reporting_sweep_on_ctrl_c(item, sweep, lambda: _failure_lines(item, sweep)),
+        handling_sweep_interruption(item, sweep, lambda: _failure_lines(item, sweep)),
         ProgressLine(item.name) as progress,
     ):
         sweep.run(test)

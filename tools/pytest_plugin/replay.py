@@ -57,7 +57,7 @@ def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pyt
 
 
 @contextmanager
-def reporting_sweep_on_ctrl_c(
+def handling_sweep_interruption(
     item: pytest.Item, sweep: Sweep | PointSweep, failures: Callable[[], list[str]]
 ) -> Iterator[None]:
     """Run a sweep in this block. After Ctrl-C, pytest then prints its summary and its `failures`.

@@ -27,7 +27,7 @@ from shardkv.tools.pytest_plugin.items import (
     uses_fixture,
 )
 from shardkv.tools.pytest_plugin.options import RERUN_FAULT_FREE_ENV_VAR, available_option_name, option_value
-from shardkv.tools.pytest_plugin.replay import is_soft_failure, reporting_sweep_on_ctrl_c, rerun_unreported
+from shardkv.tools.pytest_plugin.replay import handling_sweep_interruption, is_soft_failure, rerun_unreported
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import FailureCause, RunOutcome
@@ -137,7 +137,7 @@ def _run_sweep(item: pytest.Item, marker: Any, kinds: Sequence[str]) -> SweepVer
         )
     failed: dict[SweepRun, pytest.TestReport] = {}
     with (
-        reporting_sweep_on_ctrl_c(item, sweep, lambda: _failure_lines(item, sweep.causes())),
+        handling_sweep_interruption(item, sweep, lambda: _failure_lines(item, sweep.causes())),
         ProgressLine(item.name) as progress,
     ):
         sweep.run(partial(_run_unreported, item, progress, failed))
@@ -327,7 +327,6 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
         terminalreporter.section("crash points")
     for report in sorted(reports, key=lambda report: report.nodeid):
         terminalreporter.line(f"{report.nodeid}: {getattr(report, SUMMARY_REPORT_ATTR)}")
-    if any(
-        hasattr(report, FROM_CHECK_CRASHES_REPORT_ATTR) for report in reports
-    ):  # true of every call, so it is said once
+    # True of every call, so it is said once.
+    if any(hasattr(report, FROM_CHECK_CRASHES_REPORT_ATTR) for report in reports):
         terminalreporter.line(CHECK_CRASHES_UNTRIED_MESSAGE)

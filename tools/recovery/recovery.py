@@ -28,7 +28,7 @@ from shardkv.ctrler.moves import Mover
 from shardkv.ctrler.rebuild import (
     LOST_GROUP_PROBE_TIMEOUT_S,
     answers_with_full_shard_copy,
-    fetch_holdings,
+    fetch_shard_listing,
     format_numbers,
     require_feature_level_for_repair,
 )
@@ -322,7 +322,7 @@ class Recovery:
         found = {}
         for gid in sorted(gids):
             try:
-                found[gid] = await fetch_holdings(_GroupReachedViaControllers(self._client, gid))
+                found[gid] = await fetch_shard_listing(_GroupReachedViaControllers(self._client, gid))
             except Unavailable as silence:
                 raise Unavailable(f"group {gid} does not answer either: start it, or name it as lost, too") from silence
         return found

@@ -266,9 +266,8 @@ class RandomClient:
         values = {key: unique_value(self.params, f"{self.name}/{key.decode()}", self.ops) for key in keys}
         now = trio.current_time()
         numbers = {key: self.history.begin(self.name, "put", key, now, value=values[key], version=None) for key in keys}
-        puts = many.PutColumns(
-            [*values], [*values], [*values.values()]
-        )  # `Client.put_many` would log each expected failure
+        # `Client.put_many` would log each expected failure.
+        puts = many.PutColumns([*values], [*values], [*values.values()])
         for key, found in (await many.put_many(self.client, puts, None, self.params.deadline_s)).items():
             if isinstance(found, Maybe):
                 self._record_end(numbers[key], "maybe")

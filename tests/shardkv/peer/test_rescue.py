@@ -22,7 +22,7 @@ import trio.testing
 import shardkv
 from shardkv.ctrler.process import run_controller
 from shardkv.peer import disk, open_databases, rescue
-from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.put_back import find_disk
 from shardkv.peer.replica import FATAL_EXIT_CODE
 from shardkv.places import UNFINISHED_RESCUE_PREFIX, log_file, lost_disk_advice, newest_rescued_copy, pid_file
@@ -98,14 +98,14 @@ async def test_a_peer_that_loses_a_lock_file_opens_its_databases_again(tmp_path,
 
 
 async def test_a_peer_keeps_its_files_open_while_an_rm_goes_from_a_lock_to_the_data(tmp_path, monkeypatch):
-    look = OpenDatabases.have_lost_locks
+    look = DatabaseFileGuard.have_lost_locks
 
     def look_then_delete(databases):
         if are_lost := look(databases):
             shutil.rmtree(databases.directory / "log")
         return are_lost
 
-    monkeypatch.setattr(OpenDatabases, "have_lost_locks", look_then_delete)
+    monkeypatch.setattr(DatabaseFileGuard, "have_lost_locks", look_then_delete)
     async with running(tmp_path) as peer:
         (peer.directory / "log/owner.lock").unlink()
     assert find_disk(peer.directory).copy and not peer.has_said("opens its databases again")

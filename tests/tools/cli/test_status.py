@@ -33,11 +33,13 @@ def status(monkeypatch, tmp_path):
     real_run = command.run_async_or_fail
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(
-        common, "run", lambda work, **_: real_run(lambda: trio.to_thread.run_sync(run_in_virtual_time, work))
+        common,
+        "run_async_or_fail",
+        lambda work, **_: real_run(lambda: trio.to_thread.run_sync(run_in_virtual_time, work)),
     )
 
     def run(peers, listed=None):
-        monkeypatch.setattr(running, "network", lambda cluster, token: nullcontext(peers))
+        monkeypatch.setattr(running, "open_rpc_client", lambda cluster, token: nullcontext(peers))
         groups = {
             gid: GroupSpec.fresh(tuple(address(gid, n) for n in range(n))) for gid, n in (listed or {0: 1}).items()
         }

@@ -52,13 +52,13 @@ STALE_READS = """
 from shardkv.raftlog import leadership
 from shardkv.raftlog.state import ReadDone
 
-def read_alone(state, leader, token, read=leadership.read):
+def read_alone(state, leader, token, read=leadership.queue_read):
     if leader.term_start <= state.applied == state.commit:
         state.reads_done.append(ReadDone(token, True))
     else:
         read(state, leader, token)
 
-leadership.read, leadership.has_quorum = read_alone, lambda *args: True
+leadership.queue_read, leadership.has_quorum = read_alone, lambda *args: True
 """
 CUT_OFF = """
 async def test_keys(shardkv_both):

@@ -46,7 +46,7 @@ def test_a_group_gets_through_each_drill_and_many_seeds_have_it(what):
 
 @pytest.mark.slow
 def test_the_drill_notices_a_stale_rescued_copy(monkeypatch):
-    gone, copy, early = hardware._SimDatabases.gone, hardware._SimDatabases.copy, {}
+    gone, copy, early = hardware._SimDatabaseFileGuard.gone, hardware._SimDatabaseFileGuard.copy, {}
 
     def look_and_keep_a_copy(databases):
         if not gone(databases):
@@ -57,8 +57,8 @@ def test_the_drill_notices_a_stale_rescued_copy(monkeypatch):
         databases._opened = early[databases]
         return await copy(databases)
 
-    monkeypatch.setattr(hardware._SimDatabases, "gone", look_and_keep_a_copy)
-    monkeypatch.setattr(hardware._SimDatabases, "copy", copy_as_of_the_last_look)
+    monkeypatch.setattr(hardware._SimDatabaseFileGuard, "gone", look_and_keep_a_copy)
+    monkeypatch.setattr(hardware._SimDatabaseFileGuard, "copy", copy_as_of_the_last_look)
     with pytest.raises((AssertionError, CannotOpen, ExceptionGroup)) as caught:
         play(DELETION)
     assert "that its rescued copy lacks" in repr(caught.value)

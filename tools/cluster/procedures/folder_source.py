@@ -21,7 +21,7 @@ from random import SystemRandom
 
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import ShardConfig
-from shardkv.ctrler.rebuild import fetch_holdings
+from shardkv.ctrler.rebuild import fetch_shard_listing
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine
@@ -120,7 +120,7 @@ class EmbeddedStoreKeySource(KeySource):
         text = "a group has joined during the copy"
         if level >= features.CONTROLLER_REBUILDS:
             held = {
-                gid: (await fetch_holdings(targets[gid], SHARD_PROGRESS_TIMEOUT_S)).shards
+                gid: (await fetch_shard_listing(targets[gid], SHARD_PROGRESS_TIMEOUT_S)).shards
                 for gid in targets.keys() & config.shards
             }
             lacking = 0

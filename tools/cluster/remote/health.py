@@ -247,7 +247,7 @@ class Health:
     unresolved: dict[str, str] = field(default_factory=dict)
     """The DNS error for each address whose lookup failed."""
     errors: Mapping[str, str] = field(default_factory=dict)
-    """See `Situation.errors`."""
+    """See `ClusterSituation.errors`."""
 
     @property
     def rows(self) -> list[PeerRow]:

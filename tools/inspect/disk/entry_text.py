@@ -440,7 +440,8 @@ class _ControllerRecordFormatter:
         if key == self._repairs.REPAIRS_KEY:
             return self._format_repair(value)
         if key == self._first.RESTORE_IN_PROGRESS_KEY:
-            return f"a restore begins: {escape_unprintable(self._first.unpack_restoring(value)[0])}"
+            source = self._first.unpack_restore_in_progress(value)[0]
+            return f"a restore begins: {escape_unprintable(source)}"
         # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
         if kind == "config":
             return f"change {store.unpack_past_config(value).config.num} recorded in the history"

@@ -246,9 +246,8 @@ def _benign_peer_notes(inputs: _CheckInputs, mismatches: Sequence[Finding]) -> I
     """Yield the notes about conditions that are normal after a crash, except for the groups that have one of
     `mismatches`, and the disks that have one of the kind "missing"."""
     faulty = {fault.place for fault in mismatches}
-    refused = {
-        fault.place for fault in mismatches if fault.kind == "missing"
-    }  # new disks: see `recreated_disk_findings`
+    # New disks: see `recreated_disk_findings`.
+    refused = {fault.place for fault in mismatches if fault.kind == "missing"}
     for group in inputs.groups:
         if group.place not in faulty:
             yield from (note for note in peer_check.replica_notes(group) if note.place not in refused)

@@ -18,7 +18,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.places import RUN_FOLDER
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.storage import LOG_TABLES, state_tables
-from shardkv.store.data_file import check_meta_and_length
+from shardkv.store.data_file import check_meta_and_pages_if_short
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import Engine, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -94,7 +94,7 @@ def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) 
 def _open_if_intact(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engine | None:
     """Open a database without changing a byte. Return None if reading it could kill this process."""
     with suppress(StoreError, OSError):
-        if not has_owner(path) and check_meta_and_length(path) is None:
+        if not has_owner(path) and check_meta_and_pages_if_short(path) is None:
             return stack.enter_context(closing(LmdbEngine.open_readonly(path, tables, lock=False)))
     return None
 

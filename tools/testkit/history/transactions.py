@@ -133,7 +133,7 @@ class AppendModel(Model):
             # A request has null in its reads. Elements there are a result in the wrong field.
             if any(step.found for step in asked):
                 raise ValueError("what a read has in value would not be checked: put what it returned into answer")
-        elif _append_steps(asked) != _append_steps(parse_steps(op)):
+        elif _steps_that_append(asked) != _steps_that_append(parse_steps(op)):
             # Only the answer's steps are checked, so an append that it lacks would be missed.
             raise ValueError("the answer of a transaction has other appends than its value")
         return op
@@ -156,7 +156,7 @@ class AppendModel(Model):
         return Verdict(found[:MAX_REPORTED_ANOMALIES] or [KeyVerdict(self, b"", "ok", count)])
 
 
-def _append_steps(steps: Iterable[Step]) -> list[Step]:
+def _steps_that_append(steps: Iterable[Step]) -> list[Step]:
     return [step for step in steps if step.found is None]
 
 

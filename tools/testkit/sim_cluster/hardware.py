@@ -12,7 +12,7 @@ from typing import Any
 from shardkv.peer import cut_entries
 from shardkv.peer.disk import PeerDisk, PeerEngine, open_or_reset_state
 from shardkv.peer.hardware import Hardware, NodeStartedCallback, no_audit
-from shardkv.peer.open_databases import OpenDatabases
+from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.put_back import LogProgress
 from shardkv.peer.replica import PeerLogEvent
 from shardkv.peer.settings import PeerSettings
@@ -41,8 +41,8 @@ def new_empty_state_database(machine: StateMachine) -> MemoryDisk:
     return disk
 
 
-class _SimDatabases(OpenDatabases):
-    """`OpenDatabases` on simulated disks.
+class _SimDatabaseFileGuard(DatabaseFileGuard):
+    """`DatabaseFileGuard` on simulated disks.
 
     A database counts as deleted or replaced when its entry in the world's disks is. Its rescued copy is kept there too,
     as the kind `rescued/log` or `rescued/state`. Copying fails while the disk has no room for it.
@@ -55,11 +55,11 @@ class _SimDatabases(OpenDatabases):
         self._opened = {kind: engine.disk for kind, engine in engines.items() if isinstance(engine, MemoryEngine)}
 
     def gone(self) -> list[str]:
-        """See `OpenDatabases`."""
+        """See `DatabaseFileGuard`."""
         return [kind for kind, disk in self._opened.items() if self._disks.get((self._host, kind)) is not disk]
 
     async def copy(self) -> Path:
-        """See `OpenDatabases`."""
+        """See `DatabaseFileGuard`."""
         if any(2 * disk.used_bytes > disk.capacity_bytes for disk in self._opened.values()):
             raise StoreError("the disk has no space for the copy")
         self._disks.update({(self._host, f"rescued/{kind}"): disk.copy() for kind, disk in self._opened.items()})
@@ -177,9 +177,9 @@ class SimHardware(Hardware):
             saves.append(entries)
         return f"{cut_entries.CUT_FILE_STEM}.{len(saves)}"
 
-    def databases(self, settings: PeerSettings, disk: PeerDisk) -> OpenDatabases:
+    def databases(self, settings: PeerSettings, disk: PeerDisk) -> DatabaseFileGuard:
         """See `Hardware`."""
-        return _SimDatabases(settings.directory, self._world, self._host.name, disk)
+        return _SimDatabaseFileGuard(settings.directory, self._world, self._host.name, disk)
 
     def past_files(self, settings: PeerSettings | None = None) -> MemoryFiles:
         """See `Hardware`."""

@@ -271,7 +271,7 @@ class _CrashTest:
         __tracebackhide__ = True
         arguments = [self.returned] if takes_returned_flag(self.check) else []
         result, read_log = None, ReadLog()
-        run.relative_paths.read_log = read_log
+        run.changed_paths.read_log = read_log
         if not run.cuts:
             self.first_read_log = read_log
         self._clear_caches()
@@ -317,7 +317,7 @@ def _getpid(host: HostFiles, real: Callable[[], int]) -> int:
 
     A check may compare it with a pid file.
     """
-    if (run := host.disks.sweep) is not None and run.relative_paths.read_log is not None:
+    if (run := host.disks.sweep) is not None and run.changed_paths.read_log is not None:
         caller = sys._getframe(2)
         if not is_stdlib_or_tool(caller.f_globals.get("__name__") or "", caller.f_code.co_filename):
             run.gaps.add("a new process id after the crash (use `folder=`)")

@@ -108,7 +108,7 @@ class CrashPoints:
         host.disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
         if run is not None:
             self._call_without_point = line, host.system.latency.in_thread
-            run.relative_paths.note_changed(host, *paths)
+            run.changed_paths.note_changed(host, *paths)
 
     @property
     def is_swept(self) -> bool:

@@ -57,7 +57,7 @@ def _exclude_files_from_disk_model(host: HostFiles, file: str, *others: str, wri
         note_written(host, place)
     if folder is not None:
         if folder is host.disk and (run := host.disks.sweep) is not None:
-            run.relative_paths.note_changed(host, place.path)
+            run.changed_paths.note_changed(host, place.path)
             if above := folder.unsynced_folder(place.path):
                 host.crash_points.note_uncovered_calls(
                     f"the loss of the unsynced folder {above}, because it holds a database"

@@ -42,7 +42,7 @@ class CrashSweeper(Protocol):
     `sweeps.sweep_run.SweepRun` implements it."""
 
     gaps: set[str]
-    relative_paths: ChangedPaths
+    changed_paths: ChangedPaths
     struck: list[Any]
     owns_last_cut: bool
 

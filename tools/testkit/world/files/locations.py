@@ -108,7 +108,7 @@ def note_written(host: HostFiles, place: FileLocation) -> None:
         _note_if_written_by_other_host(host, path)
         host.fidelity_warnings.written[path] = host.fidelity_warnings.not_yet_reported[path] = None
     elif host.disk is None and (run := host.disks.sweep) is not None:
-        run.relative_paths.of_the_test.add(place.path)
+        run.changed_paths.of_the_test.add(place.path)
 
 
 def note_removed(host: HostFiles, place: FileLocation) -> None:

@@ -26,7 +26,7 @@ def note_lookup_in_sweep(
     __tracebackhide__ = True
     if (run := host.disks.sweep) is None:
         return
-    if (read_log := run.relative_paths.read_log) is not None and (place := locate_file(host, path, folder_fd)).folder:
+    if (read_log := run.changed_paths.read_log) is not None and (place := locate_file(host, path, folder_fd)).folder:
         file = place.folder.node_at(place.path)
         read_log.add(place.path, opens=not (lists or asks), has_contents=isinstance(file, File) and file.size_bytes > 0)
     elif read_log is not None:
@@ -36,7 +36,7 @@ def note_lookup_in_sweep(
     name = ""
     with suppress(TypeError):
         name = os.path.normpath(os.fsdecode(path))
-    known = run.relative_paths
+    known = run.changed_paths
     if name == "." and lists:
         owner = next(iter(known.of_hosts.values()), None)
     else:

@@ -218,7 +218,7 @@ class SweepRun(trio.abc.Instrument):
         """Whether another power cut, after this run's last injected one, has found unsynced changes."""
         self.folder = ""
         """The directory that contained the hosts' folders. It is set when the test ends."""
-        self.relative_paths = ChangedPaths()
+        self.changed_paths = ChangedPaths()
         self._due: PlannedFault | None = None
         self._difference = self._no_state = ""
         self._recovered = self.has_ended = False
