@@ -149,8 +149,14 @@ def _may_have_left_before_outage(
     if run.alive_ms < gap.earliest_ms:
         # A dead disk is a member until it is replaced. But a disk between it and its known successor may be lost, so
         # it is named only if the other disks do not explain the outage. Without a successor it may have been removed.
-        others = (one for one in down if one.disk.peer != disk.peer or one in successors)
-        return not successors or _count_peers(others) >= group.blocking_voters
+        if not successors:
+            return True
+        # Other old disks count only if they are named themselves. A disk that came back or died later is the
+        # likelier member, so it is judged first.
+        in_use = [one for one in down if one.disk.name in group.group.labels]
+        likelier = [one for one in down if one.restart_ms < inf or one.alive_ms > run.alive_ms]
+        named = [one for one in likelier if not _may_have_left_before_outage(group, gap, one, down, since_ms)]
+        return _count_peers([*in_use, *named]) >= group.blocking_voters
     if successors:
         return False
     # No journal has the time of a removal. The peer is left out if others that outlived it explain the outage.

@@ -488,6 +488,28 @@ def test_the_crash_of_a_whole_group_is_shown_once_and_json_also_has_the_joint_en
     ] == outage["title"]
 
 
+@pytest.mark.parametrize("restarts", [False, True], ids=["it died later", "it came back"])
+def test_an_old_disk_is_not_blamed_for_an_outage_that_another_old_disk_explains(tmp_path, restarts):
+    """Both followers are replaced after the outage. Peer 1 ran during it, on a disk that was lost afterwards."""
+    log = [peer_builder.command(index, index, time_ms=NOON_MS + time_ms) for index, time_ms in ((2, 5), (3, 130_002))]
+    restart = [journal_record(129_000, "start", 2, boot=2), journal_record(130_000, "leader", 3, 0, boot=2)]
+    leads = [*LEADS, journal_record(100_000, "stop", 2), *restart, journal_record(200_000, "stop", 3, boot=2)]
+    PeerBuilder(0, log, 3, journal=leads).write(tmp_path)
+    for peer, stop_ms, start_ms in ((1, 10_000, 170_000), (2, 5000 if restarts else 60_000, 140_000)):
+        stops = [*FOLLOWS, journal_record(stop_ms, "stop", 2)]
+        if restarts and peer == 2:
+            stops += [journal_record(129_000, "start", 2, boot=2), journal_record(135_000, "stop", 3, boot=2)]
+        old = PeerBuilder(peer, log[:1], 2, journal=stops, incarnation=1).write(tmp_path)
+        old.rename(f"{old}.replaced")
+        follows = [journal_record(start_ms, "start", 0), journal_record(start_ms + 10, "follow", 3, 0)]
+        follows.append(journal_record(200_000, "stop", 3))
+        PeerBuilder(peer, log, 3, journal=follows).write(tmp_path)
+    # Another group runs all the time, so the stop of peer 0 is no shutdown of the cluster.
+    PeerBuilder(0, gid=2, journal=[*LEADS, journal_record(200_000, "stop", 2)]).write(tmp_path)
+    (outage,) = (one for one in judge([tmp_path]).incidents if one.kind == "outage")
+    assert outage.peers == ("server-1-0", "server-1-2.replaced")
+
+
 def test_shard_groups_rank_before_the_controllers_and_then_proven_outages_before_the_others():
     ranked = [
         Incident("outage", "proven", groups=(1,), since_ms=1, until_ms=3000),

@@ -249,7 +249,14 @@ def test_the_incidents_of_a_crashed_group_are_true(tmp_path, monkeypatch, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [pytest.param(n, marks=CAMPAIGN if n else ()) for n in range(10)])
 @pytest.mark.parametrize(
-    "faults", ["replace_after_outage", "remove_at_once,blackout", "restart_while_cut_off", "replace_twice"]
+    "faults",
+    [
+        "replace_after_outage",
+        "remove_at_once,blackout",
+        "restart_while_cut_off",
+        "replace_twice",
+        "replace_before_and_after_outage",
+    ],
 )
 def test_the_incidents_are_true_if_a_fault_follows_closely_on_another(tmp_path, monkeypatch, faults, seed):
     history = History(tmp_path)

@@ -396,15 +396,17 @@ class History:
         self._set_aside(name, name + REMOVED_PEER_SUFFIX)
         await self.cluster.remove_peer(name)
 
-    async def _replace_after_outage(self, name: str) -> None:
+    async def _replace_after_outage(self, name: str, *, survivor_too: bool = False) -> None:
         """One peer has long been dead when a second one dies. Only the second comes back with its disk. The first has
         been replaced before."""
         first, second = self._pick_two(name)
-        await self._kill(first)
-        self._set_aside(first, f"{first}.1{REPLACED_PEER_SUFFIX}")
-        await self.cluster.replace(first)
-        await self.cluster.settle(0)
-        await self._idle()
+        (survivor,) = set(self.cluster.addresses(0)) - {first, second}
+        for one in (first, survivor) if survivor_too else (first,):
+            await self._kill(one)
+            self._set_aside(one, f"{one}.1{REPLACED_PEER_SUFFIX}")
+            await self.cluster.replace(one)
+            await self.cluster.settle(0)
+            await self._idle()
         await self._kill(first)
         await trio.sleep(10)
         await self._kill(second)
@@ -413,6 +415,10 @@ class History:
         await self._idle()
         self._set_aside(first, first + REPLACED_PEER_SUFFIX)
         await self.cluster.replace(first)
+
+    async def _replace_before_and_after_outage(self, name: str) -> None:
+        """The peer that survives the outage has an old disk too, which has long been dead."""
+        await self._replace_after_outage(name, survivor_too=True)
 
     async def _remove_at_once(self, name: str) -> None:
         """A peer is removed right after its end, so no disk has a later sign of life of the others."""
