@@ -235,7 +235,7 @@ class _Burst:
                 keys += one.keys
         sample = _Burst(requests[::-1])
         # The sample says nothing about deletes under prefixes that it lacks.
-        return sample if self._lies_mostly_under(sample._top_prefixes()) else None
+        return sample if self._lies_mostly_under(sample._requests_by_top_prefix()) else None
 
     def is_queue_according_to(self, sample: _Burst) -> bool:
         """Return whether the replayed `sample` shows that this whole burst consumes a queue."""
@@ -244,11 +244,26 @@ class _Burst:
         # A few stray deletes in the sample do not make their prefix a queue.
         queues = {prefix for prefix in sample._queue_prefixes() if 2 * sample.removed[prefix] >= MIN_KEYS_FOR_INCIDENT}
         if None in queues:  # the queue's requests span several prefixes
-            queues |= sample._top_prefixes() - sample.removed.keys()
+            queues |= sample._refilled_prefixes() - sample.removed.keys()
         return self._lies_mostly_under(queues)
 
-    def _top_prefixes(self) -> set[bytes | None]:
-        return {_first_key_segment(key) for _, one in self.requests for key in (one.lowest, one.highest)}
+    def _refilled_prefixes(self) -> set[bytes | None]:
+        """Return the top prefixes under which the replay saw many keys created, or enough for routine requests."""
+        created: Counter[bytes | None] = Counter()
+        for (_, prefix), count in self.created.items():
+            created[prefix] += count
+        requests = self._requests_by_top_prefix()
+        busy = {prefix for prefix, count in created.items() if 2 * count >= MIN_KEYS_FOR_INCIDENT}
+        # The sample of a slow queue has only a few keys under each of its prefixes.
+        slow = {prefix for prefix, count in requests.items() if ROUTINE_MIN_REPEATS <= count <= 2 * created[prefix]}
+        return busy | slow
+
+    def _requests_by_top_prefix(self) -> Counter[bytes | None]:
+        """Count for each top prefix the requests whose lowest or highest key lies under it."""
+        requests: Counter[bytes | None] = Counter()
+        for _, one in self.requests:
+            requests.update({_first_key_segment(one.lowest), _first_key_segment(one.highest)})
+        return requests
 
     def _lies_mostly_under(self, prefixes: Container[bytes | None]) -> bool:
         """Return whether the requests that begin or end outside these top prefixes are too few for an incident."""

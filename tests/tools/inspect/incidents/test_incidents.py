@@ -274,6 +274,29 @@ def test_a_sample_of_a_busy_queue_does_not_hide_an_accident_that_is_too_small_fo
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize(
+    ("stray", "after_jobs_ms"),
+    [([b"user/9999"], 210), ([b"user/9999"], 10), ([b"job/9999", b"user/0500"], 210)],
+    ids=["absent key", "in the time bucket of jobs", "mixed batch"],
+)
+def test_a_stray_delete_does_not_hide_an_accident_beside_a_queue_with_two_prefixes(tmp_path, stray, after_jobs_ms):
+    def jobs(n):
+        return range(25 * n, 25 * n + 25)
+
+    def delete_jobs(n):
+        return p.Transact((), delete(jobs(n), b"body/").steps + delete(jobs(n), b"job/").steps)
+
+    writes = [*FILLED, (20, load([9999], b"job/")), *every(1000, 30, delete_jobs)]
+    writes += every(1000, 30, lambda n: load(jobs(n), b"body/"), LATER - 500)
+    writes += every(1000, 30, lambda n: load(jobs(n), b"job/"), LATER - 499)
+    writes.append((LATER + 3210, delete(range(200))))
+    writes += [(LATER + 28_000 + after_jobs_ms, p.Transact((), tuple(map(p.DeleteStep, stray))))]
+    verdict = judge([write_group(tmp_path, writes)])
+    (incident,) = VerdictWithMassWrites(verdict, read_peer_traces(verdict)).verdict.incidents
+    assert incident.keys >= 200 and "may include usual work" in incident.text
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize(("pause_ms", "jobs"), [(1000, 20), (3000, 50)])
 def test_an_accident_of_several_seconds_is_undone_without_the_jobs_of_those_seconds(tmp_path, pause_ms, jobs):
     writes = every(1, 12, lambda n: load(range(300 * n, 300 * n + 300)), 10)
@@ -342,6 +365,23 @@ def test_a_long_burst_of_steady_deletes_is_replayed_unless_a_sample_is_a_queue(t
         assert "1,000 delete requests under" in limit and "user/" in limit
     else:
         assert [one.title for one in report.verdict.incidents] == ["One or more clients deleted 1,000 keys"]
+
+
+@pytest.mark.medium
+def test_a_slow_queue_with_many_prefixes_passes_by_its_sample(tmp_path, monkeypatch):
+    def keys(n):
+        return [prefix + b"%d" % n for prefix in (b"body/", b"job/", b"meta/", b"state/", b"tags/")]
+
+    replayed_ms = []
+
+    def list_runs_and_note(*args, around, **options):
+        replayed_ms.append(around[1] - around[0])
+        return list_runs(*args, around=around, **options)
+
+    monkeypatch.setattr(unusual_writes, "list_runs", list_runs_and_note)
+    writes = every(1000, 200, lambda n: p.Transact((), tuple(p.SetStep(key, b"x") for key in keys(n))), LATER - 500)
+    writes += every(1000, 200, lambda n: p.Transact((), tuple(map(p.DeleteStep, keys(n)))))
+    assert titles(write_group(tmp_path, writes)) == [] and 0 < sum(replayed_ms) < 60_000
 
 
 # --- journals ---------------------------------------------------------------------------------------------------------
