@@ -30,6 +30,7 @@ from shardkv.store.stamp import STAMP_KEY
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.processes import PeerProcess, ProcessError
 from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, set_and_list_failpoints
 from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
 from shardkv.tools.demos.demo import put_and_check_demo_keys as demo_spread
@@ -371,6 +372,15 @@ async def test_too_large_a_value_is_refused_at_every_edge(tmp_path: Path) -> Non
         with pytest.raises(shardkv.NoKey):
             await kv.get("other")
         assert len((await kv._router.config()).shards) == NSHARDS
+
+
+async def test_a_failed_start_reaps_a_peer_that_released_its_lock_before_it_exited(tmp_path: Path) -> None:
+    program = "import os, time; print('refused', flush=True); os.closerange(3, 1024); time.sleep(0.2); os._exit(3)"
+    process = PeerProcess("server-1-0", tmp_path, program=("-c", program))
+    process.start(tmp_path / "server-1-0.toml")
+    with pytest.raises(ProcessError, match="refused"):
+        await process.wait_event("listening", 60)
+    assert process.child.returncode == 3
 
 
 @pytest.mark.slow
