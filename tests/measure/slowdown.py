@@ -21,7 +21,7 @@ from tests.measure.figures import markdown
 from tests.measure.questions import command, prepare, running
 from tests.tools.installed import has_commit, install_release, install_wheel
 
-LAST_RELEASE = "f325438"
+LAST_RELEASE = "796c340"
 Pairs = list[tuple[float, float]]
 
 CLUSTER_TEST = """

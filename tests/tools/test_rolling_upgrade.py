@@ -36,7 +36,9 @@ LEVELS = {
     "ed7a4d5": 8,
     "e416081": 8,
     "f325438": 8,
+    "796c340": 8,
 }
+VERSIONS = {commit: f"0.{minor}.0" for minor, commit in enumerate(LEVELS, start=2)} | {"796c340": "1.0.0"}
 
 LOAD = """
 import select, sys, time, shardkv
@@ -208,7 +210,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
     """A release that has today's level needs no `upgrade`, and a peer can always go back to it. From 0.6.0 on, a
     shard also moves: to a group of the old version before the upgrade, and back after it. From 0.7.0 on, it has
     enough keys for a live copy."""
-    version = f"0.{list(LEVELS).index(commit) + 2}.0"
+    version = VERSIONS[commit]
     moves = level >= LEVELS["5b3992d"]
     many = {b"many/%d" % number: b"v" for number in range(4400)} if level >= LEVELS["d585126"] else {}
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
@@ -264,7 +266,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081", "f325438"])
+@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081", "f325438", "796c340"])
 def test_processes_of_two_versions_share_a_store(tmp_path, released):
     folder, counts, mine = tmp_path / "store", {}, []
     program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
@@ -285,8 +287,8 @@ def test_processes_of_two_versions_share_a_store(tmp_path, released):
 @pytest.mark.system
 @pytest.mark.process
 @pytest.mark.real_starts
-@pytest.mark.parametrize(("commit", "version"), [("e416081", "0.10.0"), ("f325438", "0.11.0")])
-def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replaced(tmp_path, released, version):
+@pytest.mark.parametrize("commit", ["e416081", "f325438", "796c340"])
+def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replaced(tmp_path, released, commit):
     """For both, the old peer starts a module by name, and gets today's."""
     environment, folder = shutil.copytree(released.parents[1], tmp_path / "env", symlinks=True), tmp_path / "cluster"
     installed = Program(environment / "bin/python", folder)
@@ -302,7 +304,7 @@ def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replace
         assert VERSION in installed.run("--version").stdout
 
         peer = installed.status()["server-1-0"]
-        assert peer["version"] == version
+        assert peer["version"] == VERSIONS[commit]
         for question, answer in (("verdict", "shows no fault"), ("log", "green")):
             done = installed.run("inspect", question, peer["address"])
             assert done.returncode == 0 and answer in done.stdout, done
