@@ -93,6 +93,18 @@ def test_all_steps_run_and_each_failure_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("quick", ["lint", "types", "docs", "test", ""])
+def test_the_quick_steps_have_their_verdict_before_a_slow_one_begins(quick: str, tmp_path: Path) -> None:
+    with start(tmp_path, FAILS=f"{quick} smoke") as ci:
+        early, verdict, _ = re.split(r"ci: the quick steps have (\w+)", ci.communicate()[0])
+    assert re.findall(r"FAILED: make (\S+?):? ", early) == quick.split()
+    assert verdict == ("failed" if quick else "passed")
+    first = {"setup", "test-tools", "new-python", "lint", "types", "docs", "test"}
+    assert set(re.findall(r"ci: make (\S+) .*took", early)) == first
+    assert {call.split()[0] for call in lines(tmp_path / "calls")[: len(first)]} == first
+
+
+@pytest.mark.medium
 def test_nothing_runs_without_the_set_up(tmp_path: Path) -> None:
     assert run(tmp_path, FAILS="setup") == (1, {"setup"}, ["setup"])
 
@@ -130,11 +142,11 @@ def test_an_unknown_step_starts_nothing_and_the_steps_are_listed(
 @pytest.mark.medium
 def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "hangs")
-    with (tmp_path / "hangs").open("r+b", buffering=0) as hangs, start(tmp_path, HANGS="test-virtual test") as ci:
+    with (tmp_path / "hangs").open("r+b", buffering=0) as hangs, start(tmp_path, HANGS="test-virtual test-medium") as ci:
         assert hangs.read(1) + hangs.read(1) == b"\n\n"
         ci.send_signal(signal.SIGTERM)
         ci.communicate()
-    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 8)
+    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 9)
 
 
 @pytest.mark.medium
@@ -199,8 +211,13 @@ def test_known_marks_save_imports_and_lose_no_test(tmp_path: Path) -> None:
 SUMMED_UP = """
 import subprocess, sys, pytest
 
+BUSY = "import time\\nwhile time.process_time() < 0.2: pass"
+
 def test_child():
-    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.2: pass"])
+    subprocess.run([sys.executable, "-c", BUSY])
+
+def test_orphan():
+    subprocess.run(["sh", "-c", '"$0" -c "$1" &', sys.executable, BUSY], stdout=subprocess.PIPE)
 
 @pytest.mark.sim_sweep
 @pytest.mark.parametrize("passes", [True, False])
@@ -215,8 +232,9 @@ def test_a_run_ends_with_cpu_times_and_only_the_sweeps_of_failed_tests(tmp_path:
     said = with_our_conftest(tmp_path, "-p", "xdist", "-n", "1", "--durations=1", "--cpu-times=new/times").stdout
     assert re.findall(r"test_sweep\[(\w+)\]: no point was tried", said) == ["False"], said
     (file_s,) = re.findall(r"CPU time by file.*\n([\d.]+)s test_it.py\n", said)
-    child, *others = (float(line.split("\t")[1]) for line in lines(tmp_path / "new/times"))
-    assert float(file_s) >= child > 0.15 and others == [0, 0]
+    child, orphan, *others = (float(line.split("\t")[1]) for line in lines(tmp_path / "new/times"))
+    assert float(file_s) >= child > 0.15 and len(others) == 2 and max(others) < 0.15
+    assert (orphan > 0.15) != ("The CPU times lack processes that nobody waited for" in said)
 
 
 @pytest.mark.parametrize(("worker", "third"), [(0, 0), (2, 2), (4, 1)])  # 4 took the place of one that crashed
