@@ -5,10 +5,12 @@ import json
 import shutil
 import subprocess
 import sys
+import threading
 import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from click.testing import CliRunner
 
 import shardkv
 from shardkv.config import shard_of
@@ -16,6 +18,7 @@ from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import read_entries
 from shardkv.raftlog.types import HIGHEST_LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
+from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.inspect.disk.peer_directory import open_log
 from shardkv.version import VERSION
@@ -47,7 +50,7 @@ name, count = sys.argv[2], 0
 with shardkv.connect_sync(sys.argv[1], deadline_s=60) as kv:
     kv.put(f"{name}/word", b"abc")
     print("writing", flush=True)
-    while not select.select([sys.stdin], [], [], 0.02)[0]:
+    while not select.select([sys.stdin], [], [], 0.05)[0]:
         count += 1
         kv.put(f"{name}/{count}", b"%d" % count)
         assert kv.add(f"{name}/count", 1) == count
@@ -86,6 +89,7 @@ class Program:
         end = time.monotonic() + 60
         while not holds(status := self.status()):
             assert time.monotonic() < end, status
+            threading.Event().wait(0.1)
         return status
 
     def restart(self, *names):
@@ -106,6 +110,20 @@ class Program:
                 counts[name] = int(writer.communicate("end\n", timeout=90)[0])
             finally:
                 writer.kill()
+
+
+class Today(Program):
+    """This version. Most of its commands run in the test's process, because the writers and the peers use the
+    processor for as long as a command takes to start."""
+
+    def __init__(self, folder):
+        super().__init__(sys.executable, folder)
+
+    def run(self, *words):
+        if words[:2] in (("peer", "start"), ("peer", "replace"), ("group", "add")):
+            return super().run(*words)  # the peers that it starts must outlive it
+        done = CliRunner().invoke(cli, list(map(str, words)), catch_exceptions=False)
+        return subprocess.CompletedProcess(words, done.exit_code, done.stdout, done.stderr)
 
 
 def wait_for_writers(folder):
@@ -156,7 +174,7 @@ def compact_group_1(folder):
 @pytest.mark.process
 def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
     folder = tmp_path / "cluster"
-    old, new = Program(install_release(tmp_path / "old", "68f5d17"), folder), Program(sys.executable, folder)
+    old, new = Program(install_release(tmp_path / "old", "68f5d17"), folder), Today(folder)
     counts = {}
     with ExitStack() as running:
         running.callback(new, "down")
@@ -214,7 +232,7 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
     moves = level >= LEVELS["5b3992d"]
     many = {b"many/%d" % number: b"v" for number in range(4400)} if level >= LEVELS["d585126"] else {}
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
-    old, new = Program(released, folder), Program(sys.executable, folder)
+    old, new = Program(released, folder), Today(folder)
     counts = {}
     with ExitStack() as running:
         running.callback(new, "down")
@@ -340,7 +358,7 @@ def an_old_peer_is_kept_out(old, new):
 def test_a_peer_add_that_recorded_nothing_is_finished(released, upgraded, tmp_path):
     """0.7.0 was the last release to record none. Under an old leader, and in a group at today's level."""
     folder = tmp_path / "cluster"
-    old, new = Program(released, folder), Program(sys.executable, folder)
+    old, new = Program(released, folder), Today(folder)
     first, at = new if upgraded else old, [f"127.0.0.1:{port}" for port in free_ports(4)]
     assert first.run("init", "--out", folder, "--ctrl", at[0], "--group", at[1]).returncode == 0
     with ExitStack() as running:
