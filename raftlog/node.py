@@ -170,6 +170,8 @@ class Node:
     """How long the last save took."""
     _last_slow_handover = (0, float("-inf"), 0)
     """The term, the time and the chosen peer of the last attempt to hand over because of a slow state/."""
+    is_writing_journal_alone = False
+    """Whether the running commit of log/ only records that this peer has no leader, or has one again."""
     on_fork: Callable[[str], Any] | None = None
     """Called with a description when this peer first sees that its group contradicts its own history, so that writes
     may be lost (`CoreState.forked`)."""
@@ -799,7 +801,7 @@ class Node:
         """Write the journal without a save, to record that this peer has no leader, or has one again.
 
         Only `inspect` needs these lines, so they wait for a later turn while the disk is known to be in trouble. If the
-        commit fails all the same, that ends the peer, as any failed commit does.
+        commit fails all the same, that ends the peer, as any failed commit does. If it hangs, see `waits_for_log`.
         """
         state = self.core.state
         is_short = state.no_space or self.log.missing_bytes()
@@ -811,7 +813,16 @@ class Node:
         if state.leader is None and not state.electable:
             return
         if journal := self._journal.take_for_own_write():
-            self.log.submit(partial(write_journal, records=journal), lambda _: None, UNNAMED_WRITE_STEP)
+            self.is_writing_journal_alone = True
+            self.log.submit(partial(write_journal, records=journal), self._journal_written, UNNAMED_WRITE_STEP)
+
+    def _journal_written(self, _: None) -> None:
+        self.is_writing_journal_alone = False
+
+    def waits_for_log(self) -> bool:
+        """Return whether log/ has an unfinished job, other than a write of the journal alone. The peer does not need
+        that write, so it may hang for any time without ending the peer, as long as no job is behind it."""
+        return self.log.unfinished > int(self.is_writing_journal_alone)
 
     def _save(self, save: Save) -> None:
         self._has_saved = True

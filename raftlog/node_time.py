@@ -45,6 +45,7 @@ class _TimeNode(Protocol):
     wall_ms: Callable[[], int]
 
     def is_leader(self) -> bool: ...
+    def waits_for_log(self) -> bool: ...
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None: ...
     def queue_own(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None: ...
 
@@ -109,7 +110,7 @@ class NodeTime:
         """
         node = self._node
         # log/ is being written. `next_check` stays, so the next turn tries again.
-        if node.log.busy_since is not None:
+        if node.waits_for_log():
             return
         self.next_check = now + STORED_TIME_CHECK_S
         state, rsm = node.core.state, node.rsm

@@ -187,6 +187,11 @@ class Writer(Protocol):
         ...
 
     @property
+    def unfinished(self) -> int:
+        """The number of jobs that are running or waiting."""
+        ...
+
+    @property
     def finished(self) -> int:
         """A progress counter: the number of finished jobs plus the number of failed checks for disk space. If it does
         not grow while the writer is busy, the disk hangs."""

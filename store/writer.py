@@ -156,6 +156,11 @@ class ThreadWriter:
         return self._submitted[0] if self._submitted else None
 
     @property
+    def unfinished(self) -> int:
+        """See `Writer.unfinished`."""
+        return len(self._submitted)
+
+    @property
     def finished(self) -> int:
         """See `Writer.finished`."""
         return self._reported + self._space_checks

@@ -14,8 +14,8 @@ has seen a fork or nothing could fill it. It is filled from the log if the log s
 a snapshot of the leader. Until then the peer can vote, but it serves nothing.
 
 **While the peer runs**, `watch_disk` looks once a second: is there enough free space, and do commits return? A commit
-that does not return is as fatal as one that fails. (The Raft core watches the saves of its log itself, with
-`storage_stall_s`.)
+that does not return is as fatal as one that fails, if the peer waits for it (`Node.waits_for_log`). The Raft core
+watches the saves of its log itself, with `storage_stall_s`.
 """
 
 from __future__ import annotations
@@ -302,6 +302,7 @@ async def watch_disk(
     before_look: Callable[[], Any] = lambda: None,
     on_free: Callable[[int], Any] = lambda free_bytes: None,
     missing_bytes: Callable[[], int] = lambda: 0,
+    is_awaited: Callable[[CommitProgress], bool] = lambda writer: True,
 ) -> None:
     """Check the disk until the peer ends.
 
@@ -314,6 +315,7 @@ async def watch_disk(
     * `before_look`: called before each check, for the caller's own checks.
     * `on_free`: called at each check with the bytes by which the engines can still grow.
     * `missing_bytes`: what must be freed before even deletes are accepted (`Writer.missing_bytes`).
+    * `is_awaited`: whether the peer waits for a busy writer. Only that time counts against the writer's limit.
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
     stall_detectors = [(writer, StallDetector(limit_s, DISK_CHECK_INTERVAL_S)) for writer, limit_s in writers]
@@ -327,7 +329,7 @@ async def watch_disk(
             for writer, detector in stall_detectors:
                 # The count of finished commits identifies the running one. If it stays too long, this raises
                 # `CommitStalled`.
-                detector.poll(None if writer.busy_since is None else writer.finished)
+                detector.poll(writer.finished if writer.busy_since is not None and is_awaited(writer) else None)
         except CommitStalled as error:
             fatal(error)
             return

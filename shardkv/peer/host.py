@@ -267,6 +267,7 @@ class _Host:
             before_look=self._before_disk_poll,
             on_free=self._record_free_bytes,
             missing_bytes=lambda: sum(writer.missing_bytes() for writer, _ in replica.writers),
+            is_awaited=replica.waits_for,
         )
 
     def _before_disk_poll(self) -> None:

@@ -19,7 +19,7 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import AddressBookMembershipSync
 from shardkv.peer.admin import answer_add_or_remove_member, answer_replace, answer_upgrade
 from shardkv.peer.calls import Call
-from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S, read_recorded_log_fork, record_log_fork
+from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S, CommitProgress, read_recorded_log_fork, record_log_fork
 from shardkv.peer.exports import PreCompactionExporter
 from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerLagMonitor, followers_short_of_space
 from shardkv.peer.hardware import Hardware
@@ -58,6 +58,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import DISK_ID_BITS, ZERO_LOG_ID, InitialState, LogId, VotingMode
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.writer import STALL_POLL_S, CommitStalled, StallDetector
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from shardkv.wire.replies import code_in, decode_reply_array, level_in
@@ -281,6 +282,10 @@ class RaftReplica(Replica):
         self.damage = self.damage or damage
         self.scope.cancel()
         return True
+
+    def waits_for(self, writer: CommitProgress) -> bool:
+        """Return False for log/ while it only writes the journal."""
+        return writer is not self._log or self.node.waits_for_log()
 
     def forked(self) -> str:
         """See `Replica`."""
@@ -540,6 +545,16 @@ class RaftReplica(Replica):
         """See `Replica`."""
         await self.node.stop()
         self.rsm.overlay.refresh()  # the node has closed its view, but the ports answer until the log is drained
+        # A write of the journal alone may have hung for long already, and the limit of `watch_disk` only begins now.
+        # That is longer than anybody waits for a stop, so this write gets the time that a save behind it would give it.
+        detector = StallDetector(self.settings.config.storage_stall_s, STALL_POLL_S)
+        while self.node.is_writing_journal_alone and not self._log.waits_for_space:
+            try:
+                detector.poll(self._log.finished)
+            except CommitStalled as error:
+                self.fatal(error)
+                return
+            await trio.sleep(STALL_POLL_S)
         await self._log.drain()
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import ADDRESS_BOOK_FILE as ADDRESSES_FILE
 from shardkv.peer.address_book import AddressBook
 from shardkv.peer.calls import Call
-from shardkv.peer.disk import PeerEngine, PeerWriter
+from shardkv.peer.disk import CommitProgress, PeerEngine, PeerWriter
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.output import wait_for_output
@@ -194,6 +194,10 @@ class Replica(ABC):
     def start_over(self, damage: str) -> bool:
         """End this replica, so that the next one rebuilds its damaged state/. Return False if that cannot be done."""
         return False
+
+    def waits_for(self, writer: CommitProgress) -> bool:
+        """Return whether this replica needs the unfinished jobs of one of its `writers`, and must end if they hang."""
+        return True
 
     def forked(self) -> str:
         """Describe the fork that this replica has seen; "" if it has seen none."""

@@ -87,6 +87,10 @@ class HeldWriter:
     def busy_since(self):
         return 0.0 if self._jobs else None
 
+    @property
+    def unfinished(self):
+        return len(self._jobs)
+
     def missing_bytes(self):
         return self.missing
 

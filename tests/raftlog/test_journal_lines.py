@@ -11,7 +11,7 @@ from shardkv.raftlog.journal_lines import (
     REPEATED_COMPACTION_PREFIX,
     ElectionCause,
 )
-from shardkv.raftlog.machine import encode_operations
+from shardkv.raftlog.machine import Alarm, encode_operations
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote, TransferNow, VoteReply
 from shardkv.raftlog.node import SAVE_STEP
 from shardkv.raftlog.node_journal import MAX_DISCONNECT_LINES_PER_TERM
@@ -165,6 +165,16 @@ async def test_the_journal_of_a_peer_without_a_leader_waits_for_a_disk_in_troubl
     peer.log.missing = 0
     await peer.wait(1)
     assert (LEADERLESS_LINE in peer.journal) == (trouble != "stopping")
+
+
+async def test_a_hanging_write_of_the_journal_does_not_hide_that_the_time_must_be_stored(autojump_clock):
+    peer = await deserted_leader()
+    peer.log.held = "job"
+    await peer.wait(20)
+    assert peer.log.unfinished == 1 and not peer.node.waits_for_log()
+    peer.node.rsm.machine.awaited = Alarm(peer.node.time_ms() + 3_600_000, b"ring")
+    await peer.wait(5)
+    assert peer.node.waits_for_log()
 
 
 async def test_a_peer_whose_last_save_was_slow_does_not_write_its_journal_alone(autojump_clock):

@@ -44,8 +44,9 @@ async def test_every_job_is_durable_before_it_is_reported_in_order() -> None:
 
     for number in range(8):
         writer.submit(put(number), done)
-    assert writer.busy_since is not None
+    assert writer.busy_since is not None and writer.unfinished == 8
     await writer.drain()
+    assert writer.unfinished == 0
     assert reported == list(range(8)) and writer.finished == 8 and writer.busy_since is None and not fatal
     writer.close()
     writer.submit(put(9), done)

@@ -104,6 +104,11 @@ class SimWriter:
         return self._jobs[0][2] if self._jobs else None
 
     @property
+    def unfinished(self) -> int:
+        """See `Writer.unfinished`."""
+        return len(self._jobs)
+
+    @property
     def finished(self) -> int:
         """See `Writer.finished`."""
         return self.commits + self._space_polls
