@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from shardkv.shell import command
 from shardkv.tools.inspect.cluster.reader_client import is_address
-from shardkv.tools.inspect.history.write_runs import WriteRun
+from shardkv.tools.inspect.history.write_runs import LoggedWrite, WriteRun
 from shardkv.tools.inspect.history.writers import WRITER_PATTERN, WriteSender
 from shardkv.tools.inspect.text.formatting import is_text, parse_displayed_key
 
@@ -58,6 +58,11 @@ class RunName(NamedTuple):
         # A name of 0.11.0 has no token. `undo.old_names` finds the one that it stands for.
         has_writer = run.writer == self.writer or (self.writer.lacks_token and run.client == 0)
         return has_kind and has_writer and self.first_ms <= time_ms <= self.last_ms
+
+    def covers_for_any_prefix(self, run: WriteRun, write: LoggedWrite) -> bool:
+        """Return whether this name includes `write`, whose `run` is from a list of all keys. The name may be from a
+        list for a prefix, in which the run of a put can have another kind."""
+        return self.covers(run, write.time_ms) or self.covers(WriteRun.starting_at(write), write.time_ms)
 
 
 def key_argument(key: bytes) -> tuple[str, bool]:

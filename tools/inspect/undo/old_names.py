@@ -51,8 +51,7 @@ class TokenlessRunNameResolver:
     def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
         """Record `write` as evidence for each name without a token that covers it."""
         for name in self._ends:
-            # The kind of a put's run depends on the prefix for which it was listed.
-            if not name.covers(run, write.time_ms) and not name.covers(WriteRun.starting_at(write), write.time_ms):
+            if not name.covers_for_any_prefix(run, write):
                 continue
             self._ends[name].setdefault(run.writer, set()).update({write.time_ms} & {name.first_ms, name.last_ms})
             has_prefix = any(key.startswith(self._prefix) for key, _, _ in write.changes[-1])

@@ -22,11 +22,12 @@ from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.checks.old_disks import WriteOnlyOnOldDisk
 from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
 from shardkv.tools.inspect.history.recent_writes import list_recent_writes
 from shardkv.tools.inspect.history.related_runs import other_runs_of_same_accident, run_names_for_undo_command
 from shardkv.tools.inspect.history.write_run_names import MULTI_CLIENT_RUN_WARNING, RunName
-from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, RunList, WriteRun
+from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, LoggedWrite, RunList, WriteRun
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.progress import ProgressCallback
 from shardkv.tools.inspect.messages.time_query import format_iso_time
@@ -68,6 +69,29 @@ class KeyUndo(NamedTuple):
     is_own: bool = False
 
 
+class _PrefixFilter:
+    """A `WriteObserver` of all keys, which finds those of `names` that have writes, but none under `prefix`."""
+
+    def __init__(self, names: set[RunName], prefix: bytes) -> None:
+        self.clients: list[int] = []
+        self._names, self._prefix = names, prefix.hex()
+        self._inside: set[RunName] = set()
+        self._outside: set[RunName] = set()
+
+    def on_group_read(self, group: GroupHistory, after_ms: int | None) -> None:
+        """Do nothing, because the undo reports the gaps of the groups itself."""
+
+    def on_write(self, run: WriteRun, write: LoggedWrite) -> None:
+        """Note on which side of the prefix the names that cover `write` have written."""
+        if names := [name for name in self._names if name.covers_for_any_prefix(run, write)]:
+            has_prefix = any(key.startswith(self._prefix) for key, _, _ in write.changes[-1])
+            (self._inside if has_prefix else self._outside).update(names)
+
+    def left_out(self) -> set[RunName]:
+        """Return the names whose writes are all outside the prefix."""
+        return self._outside - self._inside
+
+
 @contextmanager
 def plan_undo(
     directory: Path, request: UndoRequest, shards: int | None, progress: ProgressCallback
@@ -83,6 +107,11 @@ def plan_undo(
             # Before the writes, so that running peers show no later end than was read.
             ends = {gid: [*ask_each_or_empty("disk_end", disks.places_of(gid)).values()] for gid in disks.gids if gid}
             listing = list_recent_writes(directory, request.prefix, shards, progress, observer=writes, disks=disks)
+            # The command for all parts also names runs that a prefix leaves out. Only all keys tell those from typos.
+            if request.prefix and writes.seen and (unseen := {*request.names} - writes.seen):
+                prefix_filter = _PrefixFilter(unseen, request.prefix)
+                list_recent_writes(directory, b"", shards, progress, observer=prefix_filter, disks=disks)
+                writes.seen |= prefix_filter.left_out()
             yield UndoPlan(request, writes, listing, disks, ends)
     except sqlite3.OperationalError as error:
         fail(f"the temporary file cannot be written ({error}): set TMPDIR", EXIT_UNREACHABLE)

@@ -259,3 +259,13 @@ def test_a_peer_that_tells_no_token_ids_still_has_a_run_for_each_token(tmp_path,
     expected = [str(old_name(name)) for name in names(folder)]
     monkeypatch.setattr("shardkv.tools.inspect.history.write_runs.ask", ask_old_peer)
     assert names(folder) == expected and len(expected) == 3
+
+
+def test_a_prefix_skips_a_run_that_has_only_other_keys_but_no_wrong_name(tmp_path, monkeypatch) -> None:
+    folder = interleaved(tmp_path, monkeypatch, (1, "a/0"), (2, "b/0"), (1, "a/1"), (2, "b/1"))
+    _, first, second = names(folder)
+    found = undone(folder, first, second, "--prefix", "a/")
+    assert found.values == {"a/0": b"good", "a/1": b"good"} and found.end["complete"]
+    wrong = second.replace("put", "delete")
+    assert f"there is no run {wrong}" in undo_output(folder, first, wrong, "--prefix", "a/", code=2)
+    assert "with this prefix" in undo_output(folder, first, second, "--prefix", "c/", code=2)
