@@ -235,10 +235,9 @@ class UndoPlan:
         return [*self._listing.commit_limits_in(uncommitted), *(doubt.text for doubt in doubts)]
 
     def _limits_of_shared_runs(self) -> Iterator[str]:
-        for run in self.runs:
-            # A single request has a single sender.
-            if run.is_shared and self._writes.requests[run] > 1:
-                yield f"whether one program made all of {RunName.of(run)}: {MULTI_CLIENT_RUN_WARNING}"
+        # A single request has a single sender.
+        if shared := [str(RunName.of(run)) for run in self.runs if run.is_shared and self._writes.requests[run] > 1]:
+            yield f"whether one program made all of {', or of '.join(shared)}: {MULTI_CLIENT_RUN_WARNING}"
 
     def _decide_key(self, key: bytes, writes: Sequence[KeyWrite]) -> KeyUndo:
         """Decide whether the old value of `key` can be restored, given all its `writes`, oldest first."""

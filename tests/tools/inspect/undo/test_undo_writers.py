@@ -269,3 +269,10 @@ def test_a_prefix_skips_a_run_that_has_only_other_keys_but_no_wrong_name(tmp_pat
     wrong = second.replace("put", "delete")
     assert f"there is no run {wrong}" in undo_output(folder, first, wrong, "--prefix", "a/", code=2)
     assert "with this prefix" in undo_output(folder, first, second, "--prefix", "c/", code=2)
+
+
+def test_the_doubt_about_several_shared_runs_is_told_once(tmp_path, monkeypatch) -> None:
+    folder = interleaved(tmp_path, monkeypatch, (1, "a/0"), (2, "b/0"), (1, "a/1"), (2, "b/1"))
+    _, first, second = names(folder)
+    (limit,) = undone(folder, first, second).end["limits"]
+    assert f"{DOUBT} {first}, or of {second}: " in limit
