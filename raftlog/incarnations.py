@@ -69,5 +69,8 @@ def reason_to_ignore_sender(
         # `latest` lacks a sender whose removal is not committed, and `agreed` still holds for it.
         lowest = latest.incarnation_of(sender.id) or agreed or 0  # rule 1: an uncommitted one counts too
     if sender.incarnation < lowest:
-        return f"peer {sender.id} has incarnation {sender.incarnation}; the membership says {lowest}"
+        return (
+            f"peer {sender.id} has incarnation {sender.incarnation}; the membership says {lowest}, so its disk was "
+            "replaced. Put the newer one back, or replace it again"
+        )
     return ""

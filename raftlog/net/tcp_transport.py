@@ -30,7 +30,6 @@ from shardkv.raftlog.net.frames import (
     MAX_ITEM_BYTES,
     ConnectionKind,
     Deframer,
-    HandshakeStatus,
     Hello,
     decode_replies,
     encode_message_bytes,
@@ -73,7 +72,7 @@ class _PeerLink:
         self.failures = 0
         self.connected = False
         self.refusal = ""
-        """The error message of the last dial if the peer rejected our secret, or else ""."""
+        """The error message of the last dial if the peer refused the handshake, or else ""."""
         self.silence = ServerSilenceDetector()
         self.redials = 0
         """How many more failed dials will be reported to `on_unreachable`."""
@@ -146,9 +145,9 @@ class TcpTransport:
         if (link := self._links.pop(peer, None)) is not None:
             link.scope.cancel()
 
-    def refusal(self) -> str:
-        """Return a message about a peer that rejects this peer's secret, or "" if none does."""
-        return next((link.refusal for link in self._links.values() if link.refusal), "")
+    def refusal(self, peer: int | None = None) -> str:
+        """Return why `peer`, or any peer, has refused the last dial, or "" if it has not."""
+        return next((link.refusal for one, link in self._links.items() if link.refusal and peer in (None, one)), "")
 
     def reaches(self, peer: int) -> bool:
         """Return whether there is a connection to this peer."""
@@ -236,7 +235,7 @@ class TcpTransport:
         except HandshakeRefused as refused:
             text = f"peer {peer} at {where} refused this one: {refused}"
             self._problem_limiter(text)
-            link.refusal = text if refused.answer is HandshakeStatus.DENIED else ""
+            link.refusal = text
             link.redials = 0
             return False
         except OSError as error:

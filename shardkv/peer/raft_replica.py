@@ -318,7 +318,8 @@ class RaftReplica(Replica):
 
     def denied_by_group(self) -> str:
         """See `Replica`."""
-        return self._transport.refusal() if self.node.core.state.leader is None else ""
+        # While there is a leader, only its refusal matters. Another member may refuse everybody, if it has no disk yet.
+        return self._transport.refusal(self.node.core.state.leader)
 
     def members(self) -> GroupMembers:
         """See `Replica`."""

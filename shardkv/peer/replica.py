@@ -216,7 +216,7 @@ class Replica(ABC):
         return "this server has no peers"
 
     def denied_by_group(self) -> str:
-        """Say which member denies this peer's secret, if the peer has no leader; otherwise ""."""
+        """Say why its leader refuses this peer, or any member if it has no leader; otherwise ""."""
         return ""
 
     def members(self) -> GroupMembers | None:

@@ -183,8 +183,7 @@ class HostStatus(TypedDict, total=False):
     controllers_unheard_s: float
     """The seconds since the peer last got the list of tokens from the controllers, or since its start."""
     refusal: str
-    """Why the controllers refuse the peer's calls, or why its group denies its secret. Present only while that is
-    so."""
+    """Why the controllers refuse the peer's calls, or why its group refuses it. Present only while that is so."""
     free_bytes: int
     """How much its databases can still grow, on the disk and in their maps."""
     leftovers: list[list[Any]]

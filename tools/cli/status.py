@@ -246,7 +246,8 @@ def _peer_warnings(row: PeerRow) -> Iterator[str]:
     if denied := row["denied"]:
         yield denied
     if "refusal" in row:
-        yield f"it and another peer refuse each other, compare their `secret`, `cert` and `ca`: {row['refusal']}"
+        advice = "If that names no cause, compare their `secret`, `cert` and `ca`"
+        yield f"its handshake with another peer fails: {row['refusal']}. {advice}"
     if "leftovers" in row:
         sizes = ", ".join(f"{name} ({size_bytes / (1 << 20):,.1f} MiB)" for name, size_bytes in row["leftovers"])
         yield f"it does not use these leftovers of a rescue in its directory: {sizes}. Delete them when its group works"
