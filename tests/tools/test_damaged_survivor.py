@@ -10,6 +10,7 @@ from shardkv.config import shard_of
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.cluster.sibling_peers import read_peer_summary
 from shardkv.tools.recovery.copies import ClusterBeingRecovered, open_sources
+from tests.tools.inspect.helpers import run
 from tests.tools.inspect.write_scenarios import run_write_scenario
 
 SHARDS = 4
@@ -38,5 +39,15 @@ def test_a_page_of_zeros_in_a_survivor_is_an_error_only_for_its_own_shard(tmp_pa
     with ExitStack() as stack:
         (source,) = open_sources(stack, [survivor], cluster, lambda: 1)
         assert source.keys([intact]).summary(intact).rows == sum(shard_of(key, SHARDS) == intact for key in KEYS)
-        with pytest.raises(StoreError, match=r"server-1-0: reading it killed the reader with SIG.*inspect repair"):
+        with pytest.raises(StoreError, match=r"server-1-0: reading it killed the reader with SIG") as refusal:
             source.keys([damaged])
+    assert "repair" not in str(refusal.value).removeprefix(str(survivor))
+
+    repaired = tmp_path / "repaired"
+    code, _, error = run("repair", survivor, repaired / survivor.name)
+    assert code == 1 and "it is damaged, and cannot be repaired: use" in error
+    assert [*repaired.iterdir()] == []
+
+    file.write_bytes(data.replace(b"vvvv", b"wvvv"))
+    with ExitStack() as stack, pytest.raises(StoreError, match=r"server-1-0: corrupt record in table"):
+        open_sources(stack, [survivor], cluster, lambda: 1)[0].keys([intact])

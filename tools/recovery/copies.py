@@ -23,7 +23,7 @@ from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.storage import read_group_and_wall_time, read_hard_state, read_last_applied_time, read_start_count
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, VotingMode
 from shardkv.shell import command
-from shardkv.store.engine import StoreError
+from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import PeerStateShardRows, ReadOnlyShardRows, checked_rows
 from shardkv.tools.backup.spool import BackupSortedByShard
@@ -207,7 +207,10 @@ def _open_directory_source(
 
     def keys(wanted: Collection[int]) -> ReadOnlyShardRows:
         _trial_read_in_subprocess(path, cluster.shards, wanted)
-        return source.keys(wanted)
+        try:
+            return source.keys(wanted)
+        except CorruptRecord as error:  # it names only the table
+            raise StoreError(f"{path}: {error}; {REPAIR_ADVICE}") from error
 
     return replace(source, keys=keys)
 
@@ -223,7 +226,8 @@ def _trial_read_in_subprocess(path: Path, shards: int, wanted: Collection[int] =
     except Unreadable as error:
         # Any other error is either the reader's own, or this process meets it too and says more about it.
         if isinstance(error, ReaderKilled) and error.exit_code == EXIT_NEGATIVE:
-            raise StoreError(f"{error.message}; {REPAIR_ADVICE}") from error
+            # A repair reads the same pages, and would be killed too.
+            raise StoreError(f"{error.message}; use another surviving peer, or a backup") from error
 
 
 def _open_backup_source(

@@ -10,8 +10,8 @@ import click
 from shardkv.peer.first_format import is_old_peer, upgrade_advice
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, print_rows
-from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail, warn
-from shardkv.tools.inspect.cluster.reader_client import ask, is_address
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, fail, warn
+from shardkv.tools.inspect.cluster.reader_client import ReaderKilled, ask, is_address
 from shardkv.tools.inspect.text.formatting import Row
 
 
@@ -131,4 +131,13 @@ def repair(directory: Path, new: Path, unsafe: bool, as_json: bool) -> None:
         return "\n".join(lines)
 
     _refuse_address_as_directory(directory)
-    print_rows(ask("repair", directory, new, unsafe=unsafe), as_json, text)
+    try:
+        print_rows(ask("repair", directory, new, unsafe=unsafe), as_json, text)
+    except ReaderKilled as error:
+        from shardkv.tools.inspect.copies.repair import remove_copies_of_killed_repair  # slow to load
+
+        remove_copies_of_killed_repair(new)
+        if error.exit_code != EXIT_NEGATIVE:  # the disk is not to blame
+            raise
+        way_out = "use `shardkv peer replace`, or if its group is lost, another surviving peer or a backup"
+        fail(f"{error.message}, and cannot be repaired: {way_out}", EXIT_NEGATIVE)

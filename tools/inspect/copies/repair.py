@@ -32,6 +32,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
+from zlib import crc32
 
 from shardkv.raftlog.codec import CodecError, dumps, loads_stored, unpack_entry
 from shardkv.raftlog.group_clock import StoredTime
@@ -58,6 +59,7 @@ from shardkv.store.data_file import check_meta_pages, read_file_sizes
 from shardkv.store.directory import DATA_FILE, chown_new_paths_like_parent, has_owner, sync_file
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.semaphores import remove_unused_semaphores_below
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.copies.export import (
     Record,
@@ -147,7 +149,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
             page_damage = {kind: lmdb_page_findings(path) for kind, path in paths.items()}
             # Unlike term and vote, a state can be filled again. So here an unclear commit is only a loss.
             unclear_state = _meta_page_problems(paths["state"])
-            envs = _open_environment_copies(stack, paths, new.absolute().parent)
+            envs = _open_environment_copies(stack, paths, new)
         survey = _survey_damage(directory, envs)
         losses = [text for env in envs.values() for texts in env.bad.values() for text in texts]
         losses += unclear_state
@@ -165,6 +167,18 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
                 continue
             return summary
         raise CannotOpen(f"{directory} cannot be repaired: {last_error}")
+
+
+def remove_copies_of_killed_repair(new: Path) -> None:
+    """Remove the temporary copies of the peer's databases that a repair to `new` has left when it was killed."""
+    for copy in new.absolute().parent.glob(f"{_prefix_of_copies(new)}*"):
+        remove_unused_semaphores_below(copy)
+        shutil.rmtree(copy, ignore_errors=True)
+
+
+def _prefix_of_copies(new: Path) -> str:
+    # Other peers may be repaired into the same folder at the same time.
+    return f".repair-{crc32(os.fsencode(new.name)):08x}-"
 
 
 # --- reading what is left --------------------------------------------------------------------------------------------
@@ -193,9 +207,10 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
         return None
 
 
-def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, DamagedEnvironment]:
-    """Copy log/ and state/ to temporary directories in `beside`, and open the copies. A truncated file is padded to the
-    size that its meta pages give."""
+def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], new: Path) -> dict[str, DamagedEnvironment]:
+    """Copy log/ and state/ to temporary directories beside `new`, and open the copies. A truncated file is padded to
+    the size that its meta pages give."""
+    beside = new.absolute().parent
     with chown_new_paths_like_parent(*reversed(beside.parents), beside):
         beside.mkdir(0o700, parents=True, exist_ok=True)
     engines: dict[str, LmdbEngine] = {}
@@ -203,7 +218,7 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], beside: P
     envs: dict[str, DamagedEnvironment] = {}
     copies = {}
     for kind, path in paths.items():
-        copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=".repair-", dir=beside)))
+        copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=_prefix_of_copies(new), dir=beside)))
         shutil.copyfile(path / DATA_FILE, copies[kind] / DATA_FILE)
         sizes = read_file_sizes(path)
         # LMDB maps the file, so reading beyond the end of a truncated one would kill the process with SIGBUS.
