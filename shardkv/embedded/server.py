@@ -21,6 +21,7 @@ from typing import Any
 import trio
 
 from shardkv.client.loop import loop
+from shardkv.client.router import with_clock_hint
 from shardkv.embedded.database import Database, acquire
 from shardkv.embedded.folder import EMBEDDED_FEATURE_LEVEL, STATE_DIR_NAME, as_client_errors
 from shardkv.embedded.kvsrv_direct import DirectKvServer
@@ -35,7 +36,7 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import log_background_error
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 from shardkv.store.multi_process import describe_lock_holder
-from shardkv.store.writer import CLOSE_TIMEOUT_S
+from shardkv.store.writer import CLOSE_TIMEOUT_S, CommitStalled
 from shardkv.wire.codes import MAX_REASON_CHARS, Code, error
 from shardkv.wire.protocol import Method
 
@@ -236,6 +237,10 @@ class FolderServer:
         def short(text: str) -> None:
             self.store.no_space, self.store.shortage = bool(text), text or self.store.shortage
 
+        def fatal(why: BaseException) -> None:
+            # The wait for a commit is measured with Trio's clock.
+            self._fail(CommitStalled(with_clock_hint(str(why))) if isinstance(why, CommitStalled) else why)
+
         self.opened.set()  # the disk is checked before any client runs
         with self._tasks:
             try:
@@ -256,7 +261,7 @@ class FolderServer:
                         ),
                         on_shortage=short,
                         trouble=lambda text: None,
-                        fatal=self._fail,
+                        fatal=fatal,
                     )
             except* StoreError as problems:  # a commit has just failed
                 self._fail(flatten_exception_group(problems)[0])

@@ -11,17 +11,20 @@ from shardkv.client.router import format_timeout
 from shardkv.store.lmdb_engine import LmdbEngine
 
 
-async def test_a_write_to_an_embedded_store_names_the_autojump_clock(tmp_path, autojump_clock, monkeypatch):
+@pytest.mark.parametrize(("options", "why"), [({}, "no answer in"), ({"deadline_s": None}, "the disk hangs")])
+async def test_a_write_to_an_embedded_store_names_the_autojump_clock(
+    tmp_path, autojump_clock, monkeypatch, options, why
+):
     may_commit, commit = threading.Event(), LmdbEngine._commit
 
     def held_commit(*args):
         may_commit.wait(30)
         commit(*args)
 
-    async with shardkv.open(tmp_path / "store") as kv:
+    async with shardkv.open(tmp_path / "store", **options) as kv:
         monkeypatch.setattr(LmdbEngine, "_commit", held_commit)
         try:
-            with pytest.raises((shardkv.Maybe, shardkv.Unavailable), match=r"no answer in .* without autojump_clock"):
+            with pytest.raises((shardkv.Maybe, shardkv.Unavailable), match=rf"{why}.* without autojump_clock"):
                 await kv.put("key", b"value")
         finally:
             may_commit.set()
