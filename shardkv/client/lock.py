@@ -43,6 +43,7 @@ from shardkv.client.session import decode_read_reply
 from shardkv.client.watch import LEADER_PROBE_INTERVAL_S, LEADER_PROBE_TIMEOUT_S, LeaderMonitors, Watch
 from shardkv.errors import _RETRY_ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.net.base import log_background_error
 from shardkv.systems import boot_clock
 from shardkv.wire.arguments import checked_deadline_s, key_bytes, ttl_ms
 from shardkv.wire.codes import Code
@@ -604,7 +605,10 @@ class _Hold:
                 return
             except (Maybe, Unavailable):
                 await trio.sleep(RETRY_PAUSE_S)
-            except Exception:  # noqa: BLE001  # tidy: nobody waits for the outcome, and the key expires by itself
+            except Exception as error:  # noqa: BLE001  # tidy: nobody waits for the outcome, and the key expires
+                # If the request for the lock was refused in the same way, its caller has that error already.
+                if type(error) is not type(self._failure):
+                    log_background_error(f"the lock {self._key!r:.60} was not released, and must expire", error)
                 return
 
 

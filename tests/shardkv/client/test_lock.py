@@ -347,3 +347,18 @@ def test_asyncio_enters_only_with_the_lock_and_leaves_none_behind(
             await lock.__aexit__(None, None, None)
 
     asyncio.run(work())
+
+
+async def test_a_failed_release_is_logged_unless_the_lock_was_refused_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def denied(*args: object, **options: object) -> None:
+        raise shardkv.Refused("the token was removed")
+
+    async with shardkv.open(tmp_path / "store") as kv:
+        async with kv.lock("held", ttl=60):
+            monkeypatch.setattr(Client, "txn", denied)
+        with pytest.raises(shardkv.Refused):
+            await kv.lock("refused", ttl=60).acquire()
+    (record,) = caplog.records
+    assert "the lock b'held' was not released" in record.message and "the token was removed" in caplog.text
