@@ -318,7 +318,7 @@ class RaftReplica(Replica):
 
     def denied_by_group(self) -> str:
         """See `Replica`."""
-        # While there is a leader, only its refusal matters. Another member may refuse everybody, if it has no disk yet.
+        # While there is a leader, only its refusal keeps this peer from its group.
         return self._transport.refusal(self.node.core.state.leader)
 
     def members(self) -> GroupMembers:
@@ -547,8 +547,9 @@ class RaftReplica(Replica):
         await self.node.stop()
         self.rsm.overlay.refresh()  # the node has closed its view, but the ports answer until the log is drained
         # A write of the journal alone may have hung for long already, and the limit of `watch_disk` only begins now.
-        # That is longer than anybody waits for a stop, so this write gets the time that a save behind it would give it.
-        detector = StallDetector(self.settings.config.storage_stall_s, STALL_POLL_S)
+        # That is longer than anybody waits for a stop, so this write gets a little less than the 13 s after which
+        # commands kill a stopping peer.
+        detector = StallDetector(2 * self.settings.config.storage_stall_s, STALL_POLL_S)
         while self.node.is_writing_journal_alone and not self._log.waits_for_space:
             try:
                 detector.poll(self._log.finished)

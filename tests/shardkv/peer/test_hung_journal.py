@@ -85,7 +85,7 @@ def test_another_job_or_a_stop_behind_the_record_ends_its_peer_unless_the_record
         assert errors(group) == {1: CommitStalled, 0: CommitStalled}
 
         await cluster.heal_disk(group.names[2])
-        await trio.sleep_until(began + HANG_S - 5)
+        await trio.sleep_until(began + HANG_S - 11)  # the record hangs for about eight more seconds
         last = group.peers[2]
         assert last.node.is_writing_journal_alone
         await cluster.stop(group.names[2])
