@@ -46,6 +46,8 @@ MAX_PROBLEMS_PER_WINDOW = 16
 """The maximum number of problems reported within `PROBLEM_REPORT_WINDOW_S`, so that strangers cannot flood the log."""
 MAX_PROBLEM_REPORT_CHARS = 1000
 """The length at which the report of a problem is truncated."""
+TAKES_NO_PEERS = "this server takes no peers: it has no disk yet, or no log"
+"""The reason with which a server refuses every peer alike. It says nothing about the peer that has dialled."""
 
 
 class HandshakeRefused(OSError):

@@ -57,7 +57,13 @@ from shardkv.raftlog.net.keepalive import (
 from shardkv.raftlog.net.pending_connections import PendingConnection, PendingConnections
 from shardkv.raftlog.net.server_handshake import ServerHandshake
 from shardkv.raftlog.net.server_limits import ServerLimits
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, ProblemRateLimiter, receive, set_keepalive_options
+from shardkv.raftlog.net.tcp_link import (
+    RECEIVE_BYTES,
+    TAKES_NO_PEERS,
+    ProblemRateLimiter,
+    receive,
+    set_keepalive_options,
+)
 from shardkv.raftlog.net.tls import Certificate, Stream, TlsStream
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 
@@ -400,7 +406,7 @@ class TcpServer:
 
     def _member_refusal(self, hello: Hello) -> str:
         if self._envelopes is None:
-            return "this server takes no peers: it has no disk yet, or no log"
+            return TAKES_NO_PEERS
         # True asks about its requests. If only its replies are refused, it may connect, and `_serve_peer` drops those.
         if reason := self._refusal(_sender_from_hello(hello), True):
             return reason

@@ -39,6 +39,7 @@ from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import (
     LINK_FAULT_RULES,
     RECEIVE_BYTES,
+    TAKES_NO_PEERS,
     HandshakeRefused,
     Outbox,
     ProblemRateLimiter,
@@ -72,7 +73,7 @@ class _PeerLink:
         self.failures = 0
         self.connected = False
         self.refusal = ""
-        """The error message of the last dial if the peer refused the handshake, or else ""."""
+        """The error message of the last dial if the peer refused this one in particular, or else ""."""
         self.silence = ServerSilenceDetector()
         self.redials = 0
         """How many more failed dials will be reported to `on_unreachable`."""
@@ -235,7 +236,7 @@ class TcpTransport:
         except HandshakeRefused as refused:
             text = f"peer {peer} at {where} refused this one: {refused}"
             self._problem_limiter(text)
-            link.refusal = text
+            link.refusal = "" if str(refused) == TAKES_NO_PEERS else text
             link.redials = 0
             return False
         except OSError as error:
