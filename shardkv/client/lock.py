@@ -608,7 +608,7 @@ class _Hold:
             except Exception as error:  # noqa: BLE001  # tidy: nobody waits for the outcome, and the key expires
                 # If the request for the lock was refused in the same way, its caller has that error already.
                 if type(error) is not type(self._failure):
-                    log_background_error(f"the lock {self._key!r:.60} was not released, and must expire", error)
+                    log_background_error(f"the release of the lock {self._key!r:.60} has failed", error)
                 return
 
 

@@ -361,4 +361,4 @@ async def test_a_failed_release_is_logged_unless_the_lock_was_refused_too(
         with pytest.raises(shardkv.Refused):
             await kv.lock("refused", ttl=60).acquire()
     (record,) = caplog.records
-    assert "the lock b'held' was not released" in record.message and "the token was removed" in caplog.text
+    assert "the release of the lock b'held' has failed" in record.message and "the token was removed" in caplog.text
