@@ -38,7 +38,8 @@ from shardkv.tools.simulate import faults
 async def main():
     async with ProcessCluster(Path("data"), ctrl_peers=1, groups=1, replicas=1) as cluster, cluster.client() as kv:
         version = await kv.put("k", b"1")
-        assert (await kv.txn(txn.prepend("k", b"23"), txn.add("k", 2))).results == [3, 233]
+        step = txn.prepend("k", b"23")  # tidy: an exercise adds it
+        assert (await kv.txn(step, txn.add("k", 2))).results == [3, 233]
         assert await kv.get("k") == (b"233", version + 1)
         await cluster.stop("server-1-0")
 
@@ -47,7 +48,6 @@ for line, word in (("log", "prepend"), ("history k", "prepend"), ("votes", "vote
     verb, *more = line.split()
     done = CliRunner().invoke(cli, ["inspect", verb, "data/server-1-0", *more], catch_exceptions=False)
     assert done.exit_code == 0 and word in done.output, done.output
-assert "pause a group" in faults.FAULTS
 
 from shardkv.peer.raft_replica import raft_config
 from shardkv.tools.cluster.files.settings import read_settings
@@ -71,6 +71,16 @@ async def read_the_first_change(world):
     assert unpack_change(old).level == 0 and pack_change(unpack_change(old)) == old
 
 simulate(read_the_first_change)
+
+from shardkv.tools.simulate.nemesis import Nemesis
+from shardkv.tools.simulate.parameters import draw_parameters
+
+async def pause_a_group_of_three(world):
+    nemesis = Nemesis(world, await start_cluster(world, groups=1), draw_parameters(0), [], [])
+    assert await faults.FAULTS["pause a group"].act(nemesis, world.rng("fault"), 0.1)
+    assert [span.kind for span in nemesis.fault_spans] == ["pause"] * 3
+
+simulate(pause_a_group_of_three)
 """
 
 
@@ -112,25 +122,53 @@ def changed(text: str, statement: str) -> str:
     return "\n".join([*lines, ""])
 
 
+def changed_files(page: str) -> dict[str, str]:
+    """Return the path and the new text of each file that the page changes."""
+    changes = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", page, re.DOTALL)
+    assert len(changes) == page.count("```python")
+    texts = {name: (ROOT / name).read_text() for name, _ in changes}
+    for name, change in changes:
+        for node in ast.parse(change).body:
+            first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
+            texts[name] = changed(texts[name], "\n".join(change.splitlines()[first - 1 : node.end_lineno]))
+    ((name, section, item),) = re.findall(
+        r'in `INSPECT_COMMAND_SECTIONS` in `(\S+)`, in the section (".*"):\n`(.*)`', page
+    )
+    texts[name] = (ROOT / name).read_text().replace(f"{section}: {{", f"{section}: {{{item}")
+    return texts
+
+
 def follow(page: str, folder: Path, program: str) -> subprocess.CompletedProcess[str]:
     """Make the page's changes in a copy of the package, and run a program with it."""
     shutil.copytree(ROOT / "shardkv", folder / "shardkv", ignore=shutil.ignore_patterns("*.so", *LINKED))
     for name in LINKED:
         shutil.copytree(ROOT / name, folder / "shardkv" / name, ignore=shutil.ignore_patterns("*.so"))
-    changes = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", page, re.DOTALL)
-    assert len(changes) == page.count("```python")
-    for name, change in changes:
-        file = folder / "shardkv" / name.removeprefix("shardkv/")
-        for node in ast.parse(change).body:
-            first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
-            file.write_text(changed(file.read_text(), "\n".join(change.splitlines()[first - 1 : node.end_lineno])))
-    ((name, section, item),) = re.findall(
-        r'in `INSPECT_COMMAND_SECTIONS` in `(\S+)`, in the section (".*"):\n`(.*)`', page
-    )
-    file = folder / "shardkv" / name
-    file.write_text(file.read_text().replace(f"{section}: {{", f"{section}: {{{item}"))
+    for name, text in changed_files(page).items():
+        (folder / "shardkv" / name.removeprefix("shardkv/")).write_text(text)
     variables = {**os.environ, "PYTHONPATH": str(folder)}
     return subprocess.run([sys.executable, "-c", program], cwd=folder, env=variables, capture_output=True, text=True)
+
+
+def undefined_names(page: str, folder: Path) -> list[str]:
+    """Return what ruff says about undefined names in the files that the page changes."""
+    for name, text in changed_files(page).items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    options = "--isolated --no-cache --no-respect-gitignore --quiet --target-version py311 --output-format concise"
+    command = [sys.executable, "-m", "ruff", "check", "--select", "F821", *options.split()]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+    assert done.returncode == bool(done.stdout), done.stderr
+    return done.stdout.splitlines()
+
+
+def test_the_first_changes_use_no_undefined_name(tmp_path: Path) -> None:
+    assert undefined_names(PAGE, tmp_path) == []
+
+
+@pytest.mark.medium
+def test_an_undefined_name_in_a_first_change_is_found(tmp_path: Path) -> None:
+    (line,) = undefined_names(PAGE.replace("pause_peers(", "no_such_function("), tmp_path)
+    assert "faults.py" in line and "no_such_function" in line
 
 
 @pytest.mark.slow
