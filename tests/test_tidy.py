@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import layer_rules, tidy_rules
+from tests import fit_rules, layer_rules, tidy_rules
 from tests.command_rule import one_function_builds_commands
+from tests.fit_rules import names_in_tests_fit_the_source, planted_bugs_fit_the_source
 from tests.garbage import without_collections
 from tests.layer_rules import (
     click_is_only_in_the_command_line,
@@ -47,7 +48,7 @@ from tests.tidy_rules import (
 
 CHECKOUT = Path(__file__).resolve().parent.parent
 
-RULES = (*tidy_rules.RULES, *layer_rules.RULES, one_function_builds_commands)
+RULES = (*tidy_rules.RULES, *layer_rules.RULES, *fit_rules.RULES, one_function_builds_commands)
 
 Files = dict[str, str]
 
@@ -99,6 +100,7 @@ def test_a_tree_without_violations_passes_every_rule(tmp_path: Path) -> None:
                 '"""Above everything."""\nimport shardkv.ctrler, shardkv.store\nprint(1)\n'
                 "try:\n    pass\nexcept Exception:  # tidy: the last line of defence\n    pass\n"
             ),
+            "store/engine.py": HEAD,
             "tests/test_x.py": "import shardkv.store.engine\n\ndef test_x(): pass\n",
         },
     )
@@ -107,6 +109,63 @@ def test_a_tree_without_violations_passes_every_rule(tmp_path: Path) -> None:
 
 HEAD = '"""A module."""\n'
 LONG_BODY = "".join(f"    x{i} = {i}\n" for i in range(FUNCTION_LINES_MAX))
+
+SUBJECT = {
+    "store/a.py": HEAD
+    + """
+from .b import _Base, _LIMIT
+if TYPE_CHECKING:
+    from .b import _Typed
+
+class _Box(_Base):
+    def _open(self):
+        self._size = 1 + 1
+""",
+    "store/b.py": HEAD + "_LIMIT = 1\nclass _Base:\n    def _close(self): pass\nclass _Typed(dict): pass\n",
+}
+USES_THE_SUBJECT = 'from shardkv.store import a\nA = "shardkv.store.a"\n'
+PROGRAM_START = 'START = "from shardkv.store import a\\n"\n'
+
+# (rule, the rest of a test file, what is wrong with it)
+STALE_TESTS: list[tuple[Rule, str, str]] = [
+    *(
+        (planted_bugs_fit_the_source, text, "shardkv.store.a has 0 times, not once: 'gone'")
+        for text in (
+            'BUG = Edit("shardkv.store.a", "gone", "")',
+            'OLD = "go"\ndef test_it():\n    plant(Mutant("name", "why", (Edit(A, OLD + "ne", ""),)))',
+            'FIRST = Edit(A, "_size", "gone")\nMutant("name", "why", (FIRST, Edit(A, "gone", ""), Edit(A, "gone", "")))',
+            '@pytest.mark.parametrize("old", ["_size", "gone"])\ndef test_it(old):\n    Edit(A, old, "")',
+        )
+    ),
+    (planted_bugs_fit_the_source, 'Edit(A, "1", "2")', "shardkv.store.a has 2 times, not once"),
+    (planted_bugs_fit_the_source, 'Edit("shardkv.store.gone", "1", "2")', "there is no module shardkv.store.gone"),
+    (planted_bugs_fit_the_source, 'Edit("store.b", "gone", "")', "store.b has 0 times, not once"),
+    (planted_bugs_fit_the_source, 'Edit(a._Box._open.__module__, "_LIMIT", "0")', "0 times, not once: '_LIMIT'"),
+    *(
+        (names_in_tests_fit_the_source, text, "shardkv.store.a has no gone")
+        for text in (
+            'monkeypatch.setattr(a, "gone", 1)',
+            'monkeypatch.setattr(f"{A}.gone", 1)',
+            'monkeypatch.delattr("shardkv.store.a.gone.inner")',
+            'mock.patch("shardkv.store.a.gone")',
+            'mock.patch.object(a, "gone")',
+            "mock.patch.multiple(a, _LIMIT=2, gone=1)",
+            'for owner, name in (a._Box, "_open"), (a, "gone"):\n    patch.setattr(owner, name, 1)',
+            '@parametrize(("bug", "n"), [param((a, "gone", 1), 2)])\ndef test_it(bug, n):\n    patch.setattr(*bug)',
+            'def breaks(name):\n    patch.setattr(a, name, 1)\nbreaks("_LIMIT" if quick else "gone")',
+            "a.gone = 1",
+            "def test_it():\n    from shardkv.store.a import gone",
+            'PROGRAM = "from shardkv.store.a import gone"',
+            'PROGRAM = "import shardkv.store.a as module; module._LIMIT, module.gone = 1, 2"',
+            'PROGRAM = f"import shardkv.store.a; shardkv.store.a.gone({folder!r}, {count})"',
+            PROGRAM_START + "run(START + \"monkeypatch.setattr(a, 'gone', 1)\")",
+            PROGRAM_START + 'def killed_at(name):\n    return f"{START}a.{name} = die"\nkilled_at("gone")',
+        )
+    ),
+    (names_in_tests_fit_the_source, 'monkeypatch.setattr(a._Box, "gone", 1)', "shardkv.store.a._Box has no gone"),
+    (names_in_tests_fit_the_source, 'monkeypatch.setattr(a, "_Typed", 1)', "shardkv.store.a has no _Typed"),
+    (names_in_tests_fit_the_source, 'PROGRAM = "import shardkv.store.gone"', "shardkv.store has no gone"),
+]
 
 # (rule, planted files, the one place that the rule must name)
 PLANTS: list[tuple[Rule, Files, str]] = [
@@ -326,6 +385,7 @@ PLANTS: list[tuple[Rule, Files, str]] = [
     (nothing_unpublished_is_cited, {"tests/a.py": "SOURCE = 'lessons" + " 27'\n"}, "tests/a.py:1:"),
     (nothing_unpublished_is_cited, {"docs/a.md": "As design" + ".md says.\n"}, "docs/a.md:1:"),
     (nothing_unpublished_is_cited, {"docs/a.md": "Found by an independent" + " review.\n"}, "docs/a.md:1:"),
+    *((rule, {**SUBJECT, "tests/a.py": USES_THE_SUBJECT + text}, wrong) for rule, text, wrong in STALE_TESTS),
 ]
 
 
@@ -338,6 +398,25 @@ def test_a_planted_violation_is_found(rule: Rule, files: Files, place: str, tmp_
 
 def test_every_rule_has_a_planted_violation() -> None:
     assert {name_of(rule) for rule, _, _ in PLANTS} == {name_of(rule) for rule in RULES}
+
+
+def test_a_test_that_fits_the_source_or_cannot_be_judged_is_not_reported(tmp_path: Path) -> None:
+    text = """
+Mutant("name", "why", (Edit(A, "_size", "_length"), Edit(A, "_length", "_width")))
+Edit(A, computed(), "")
+a._LIMIT = a._Box._close = a._Box._size = 2
+a.added = 1  # tidy: it is new on purpose
+monkeypatch.setattr(a, "added", 1, raising=False)
+monkeypatch.setattr(a, computed(), 1)
+monkeypatch.setattr(a._Box(), "of_an_instance", 1)
+monkeypatch.setattr("shardkv.store.b._Typed.of_a_foreign_base", 1)
+monkeypatch.setattr("os.of_another_package", 1)
+PROSE = "We import shardkv.gone, or do we?"
+PROGRAM = "from shardkv.store.a import old_name  # tidy: for an old release"
+"""
+    shadowing = "from shardkv.store import a\ndef test_it(a):\n    a.own = 1\n    setattr(a, 'own', 2)\n"
+    tree = plant(tmp_path, {**SUBJECT, "tests/a.py": USES_THE_SUBJECT + text, "tests/b.py": shadowing})
+    assert [line for rule in fit_rules.RULES for line in rule(tree)] == []
 
 
 def test_a_pure_module_that_is_gone_is_reported(tmp_path: Path) -> None:

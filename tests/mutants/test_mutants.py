@@ -56,7 +56,7 @@ def test_there_are_enough_and_each_says_what_goes_wrong() -> None:
 
 def test_nothing_is_planted_too_late_or_where_the_text_is_not() -> None:
     with pytest.raises(NotPlanted, match="imported already"):
-        plant(Mutant("late", "w", (Edit("tests.mutants.planting", "a", "b"),)))
+        plant(Mutant("late", "w", (Edit("tests.mutants.planting", "a", "b"),)))  # tidy: never planted
     with pytest.raises(NotPlanted, match="0 times, not once"):
         changed("text", [Edit("m", "other", "x")])
     with pytest.raises(NotPlanted, match="2 times, not once"):

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, child_environment
+from tests.mutants.planting import Edit, changed
 
 EXAMPLE = PACKAGE_IMPORT_ROOT / "docs" / "examples" / "counter"
 
@@ -45,9 +46,10 @@ def test_a_counter_that_keeps_its_number_in_an_attribute_is_found(tmp_path: Path
     folder = tmp_path / "my-counter"
     shutil.copytree(EXAMPLE, folder)
     text = (folder / "counter.py").read_text()
-    planted = text.replace("number = current(txn) + 1", 'number = self.n = getattr(self, "n", 0) + 1')
-    assert planted != text
-    (folder / "counter.py").write_text(planted)
+    bug = Edit(
+        "docs.examples.counter.counter", "number = current(txn) + 1", 'number = self.n = getattr(self, "n", 0) + 1'
+    )
+    (folder / "counter.py").write_text(changed(text, [bug]))
     chaos = (folder / "chaos.py").read_text()
     short = chaos.replace("machine=Counter)", 'machine=Counter, faults="rolling-restart", cycles=2, seed=1)')
     (folder / "chaos.py").write_text(short)

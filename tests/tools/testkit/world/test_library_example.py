@@ -8,14 +8,17 @@ import shutil
 
 import pytest
 
+from tests.mutants.planting import Edit, changed
 from tests.support.inner_pytest import run_pytest, run_test_file
 from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.slow
 
 EXAMPLE = ROOT / "docs/examples/library"
-LEAKS_A_REPLY = ("except BaseException:", "except (OSError, EOFError):")
-CLOSES_UNDER_OTHERS = (
+ECHO = "docs.examples.library.echo"
+LEAKS_A_REPLY = Edit(ECHO, "except BaseException:", "except (OSError, EOFError):")
+CLOSES_UNDER_OTHERS = Edit(
+    ECHO,
     "    async def echo(self, line):\n",
     """    async def echo(self, line):
         try:
@@ -27,16 +30,21 @@ CLOSES_UNDER_OTHERS = (
     async def _echo(self, line):
 """,
 )
-NEVER_RECONNECTS = ("except BaseException:", "except asyncio.CancelledError:")
-NO_IDLE_TIMEOUT = ("IDLE_S = 60", "IDLE_S = None")
-ONLY_CONNECTION_ERRORS = ("suppress(OSError)", "suppress(ConnectionError, TimeoutError)")
+NEVER_RECONNECTS = Edit(ECHO, "except BaseException:", "except asyncio.CancelledError:")
+NO_IDLE_TIMEOUT = Edit(ECHO, "IDLE_S = 60", "IDLE_S = None")
+ONLY_CONNECTION_ERRORS = Edit(ECHO, "suppress(OSError)", "suppress(ConnectionError, TimeoutError)")
 
 DROPS = "            except BaseException:"
-HANGS = (DROPS, f"            except ConnectionResetError:\n                await asyncio.Event().wait()\n{DROPS}")
-ASSERTS = ("                raise\n", "                assert False, 'its own check'\n")
-LOGS = ("                raise\n", "                __import__('logging').exception('oh')\n                raise\n")
+HANGS = Edit(
+    ECHO, DROPS, f"            except ConnectionResetError:\n                await asyncio.Event().wait()\n{DROPS}"
+)
+ASSERTS = Edit(ECHO, "                raise\n", "                assert False, 'its own check'\n")
+LOGS = Edit(
+    ECHO, "                raise\n", "                __import__('logging').exception('oh')\n                raise\n"
+)
 READS = 'return (await reader.readuntil(b"\\n"))[:-1]\n'
-KEEPS_AFTER_ITS_TIMEOUT = (
+KEEPS_AFTER_ITS_TIMEOUT = Edit(
+    ECHO,
     READS,
     f"async with asyncio.timeout(5): {READS}            except TimeoutError:\n                raise\n",
 )
@@ -44,11 +52,10 @@ KEEPS_AFTER_ITS_TIMEOUT = (
 
 @pytest.fixture
 def planted(tmp_path):
-    def plant(old="", new=""):
+    def plant(*edits):
         shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
         text = (tmp_path / "echo.py").read_text()
-        assert old in text
-        (tmp_path / "echo.py").write_text(text.replace(old, new))
+        (tmp_path / "echo.py").write_text(changed(text, list(edits)))
         return tmp_path
 
     return plant
@@ -79,18 +86,18 @@ def test_it_passes_and_plays_alike_in_another_process(planted) -> None:
     ],
 )
 def test_it_finds_a_planted_bug(planted, bug, test, message) -> None:
-    assert message in run_pytest(planted(*bug), "-x", "--tb=short", "-k", test).stdout
+    assert message in run_pytest(planted(bug), "-x", "--tb=short", "-k", test).stdout
 
 
 def test_a_listed_exception_may_be_logged_and_a_failed_connect_is_repeated(planted) -> None:
-    test = (folder := planted(*LOGS)) / "test_echo.py"
+    test = (folder := planted(LOGS)) / "test_echo.py"
     text = test.read_text().replace("serve, connect)", "serve, connect, may_log=[OSError, EOFError])")
     test.write_text(text.replace("        yield call", "        await call(0)\n        yield call"))
     assert "1 passed" in run_pytest(folder, "-k", "deadline", "--sim-points", "f2:reset").stdout
 
 
 def test_the_report_names_the_line_and_its_command_repeats_the_failure(planted) -> None:
-    report = run_pytest(folder := planted(*LEAKS_A_REPLY), "-x", "--tb=short").stdout
+    report = run_pytest(folder := planted(LEAKS_A_REPLY), "-x", "--tb=short").stdout
     line = re.search(r"a marked call on client is cancelled at echo.py:\d+ \(echo\)", report)[0]
     command = re.search(r"pytest (test_echo.py::.* --sim-points \d+:cancel)", report)[1]
     again = run_pytest(folder, "--tb=short", *shlex.split(command)).stdout
@@ -100,7 +107,7 @@ def test_the_report_names_the_line_and_its_command_repeats_the_failure(planted) 
 
 
 def test_a_failure_with_random_faults_of_connections_shrinks_to_one(planted) -> None:
-    folder = planted(*ONLY_CONNECTION_ERRORS)
+    folder = planted(ONLY_CONNECTION_ERRORS)
     test = folder / "test_echo.py"
     test.write_text(
         test.read_text().replace(
