@@ -99,37 +99,38 @@ IN_CI = {
     "read-early-before-the-noop": ("-e 1 -r 1 -f 1 --only restart", CORE_CHECK),
     "intent-dropped-at-start": ("-w 1 -s 1 -f 1 --only slow", CORE_CHECK),
     "heartbeat-commits-blindly": ("-w 1", OLD_COPY),
-}
-"""The name of a bug, the bounds, and how the finding begins."""
-
-LONG = {
     "read-is-dropped": ("-w 1", f"{CORE_CHECK} (AssertionError: a read gets no answer"),
     "read-is-refused": ("-w 1", f"{CORE_CHECK} (AssertionError: a leader with a majority refuses a read"),
     "learner-is-never-promoted": ("--learner new", "a learner is never promoted"),
-    "older-program-is-trusted-to-yield": (f"{REPLACING} --depth 7 --older 1", TWO_LEADERS),
     "lost-append-waits": ("-w 1", NOT_SERVING),
     "vote-before-its-save": ("-e 2 -f 1 --only slow --safety-only", TWO_LEADERS),
     "candidacy-before-its-save": ("-e 2 -f 1 --only slow --safety-only", TWO_LEADERS),
     "vote-twice-in-a-term": ("-e 2 -f 1 --only cut --safety-only", CORE_CHECK),
-    "vote-by-length-alone": ("-e 2 -w 1 --safety-only", LACKS),
     "acknowledged-before-its-save": ("-w 1", CORE_CHECK),
     "leader-counts-its-unsaved-entries": ("-w 1", CORE_CHECK),
-    "stable-over-a-truncation": ("-e 1 -w 1 -f 1 --only slow --safety-only", CORE_CHECK),
     "commit-an-older-term": ("-e 1 -w 1 --single-entries", CORE_CHECK),
-    "truncate-without-a-conflict": ("-w 2 -f 1 --only late --voters 4 --safety-only", OLD_COPY),
     "half-is-a-quorum": ("-e 1 -w 1 --voters 2 --safety-only", NO_MAJORITY),
-    "read-without-a-round": ("-e 1 -r 1", CORE_CHECK),
     "read-before-the-noop": ("-e 1 -r 1", CORE_CHECK),
     "read-before-it-is-applied": ("-w 1 -r 1 -f 1 --only slow", CORE_CHECK),
-    "snapshot-keeps-a-conflicting-log": ("-e 1 -w 1 -s 1", CORE_CHECK),
     "compaction-without-its-base": ("-s 1 -f 1 --only restart", CORE_CHECK),
-    "recovering-peer-votes": ("-e 1 -w 1 -f 1 --only damage --safety-only", LACKS),
     "lost-entries-not-owed": ("-f 1 --only damage", OLD_COPY),
     "recovered-too-early": ("-e 1 -w 1 -f 1 --only damage --safety-only", OLD_COPY),
     "restart-taken-for-an-old-copy": ("-f 1 --only restart", OLD_COPY),
     "hard-state-not-saved": ("-e 1 -f 1 --only restart damage", OLD_COPY),
-    "suffix-not-removed": ("-e 1 -w 2 -f 1 --only restart --safety-only", CORE_CHECK),
     "promoted-peer-does-not-vote": ("--voters 1 --learner new", NO_LEADER),
     "number-of-a-removed-peer-is-free": ("-c 1 --only remove", CORE_CHECK),
     "two-disks-of-one-learner": ("-e 2 -c 2 --only admit --voters 1 --learner new", OLD_COPY),
 }
+"""The name of a bug, the bounds, and how the finding begins."""
+
+LONG = {
+    "older-program-is-trusted-to-yield": (f"{REPLACING} --depth 7 --older 1", TWO_LEADERS),
+    "vote-by-length-alone": ("-e 2 -w 1 --safety-only", LACKS),
+    "stable-over-a-truncation": ("-e 1 -w 1 -f 1 --only slow --safety-only", CORE_CHECK),
+    "truncate-without-a-conflict": ("-w 2 -f 1 --only late --voters 4 --safety-only", OLD_COPY),
+    "read-without-a-round": ("-e 1 -r 1", CORE_CHECK),
+    "snapshot-keeps-a-conflicting-log": ("-e 1 -w 1 -s 1", CORE_CHECK),
+    "recovering-peer-votes": ("-e 1 -w 1 -f 1 --only damage --safety-only", LACKS),
+    "suffix-not-removed": ("-e 1 -w 2 -f 1 --only restart --safety-only", CORE_CHECK),
+}
+"""The same for bugs whose search takes more than a second."""

@@ -148,7 +148,7 @@ def test_an_answer_is_the_truth_or_names_the_doubt(folders: Path, condition: str
     assert not wrong, "\n".join(map(str, wrong.items()))
 
 
-@pytest.mark.parametrize("condition", CASES)
+@pytest.mark.parametrize("condition", CONDITIONS)
 def test_lost_says_nothing_only_if_nothing_can_be_lost(folders: Path, condition: str) -> None:
     rows, limits = asked("lost", folders / condition)
     assert bool(rows[-1]["count"] or limits) == (condition in DOUBTS and condition != "gap")

@@ -11,10 +11,9 @@ import sys
 
 import pytest
 
-from tests.support.campaigns import CAMPAIGN
 from tests.tools.installed import CHECKOUT, WITHOUT_HYPOTHESIS, pip
 
-pytestmark = [*CAMPAIGN, pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")]
+NEEDS_STRACE = pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
 FOLDER = CHECKOUT / "tests/tools/testkit/check_crashes/public"
 RELEASES = [line.split() for line in (FOLDER / "packages.txt").read_text().splitlines()]
 DAMAGE = {
@@ -46,6 +45,9 @@ def expect(name, which, tmp_path, **environment):
     assert wanted in done.stdout and done.returncode == (which == "affected"), done.stdout + done.stderr
 
 
+@pytest.mark.long
+@pytest.mark.system
+@NEEDS_STRACE
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the packages are pinned for Python 3.11")
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: "-".join(release[:2]))
 def test_an_affected_release_fails_and_a_fixed_one_passes(release, tmp_path):
@@ -56,6 +58,9 @@ def test_an_affected_release_fails_and_a_fixed_one_passes(release, tmp_path):
     expect(name, which, tmp_path, PYTHONPATH=str(target))
 
 
+@pytest.mark.long
+@pytest.mark.system
+@NEEDS_STRACE
 @pytest.mark.parametrize(("which", "program"), [("affected", "python3.11"), ("fixed", "python3.14")])
 def test_python_itself_kept_half_a_pyc_file(which, program, tmp_path):
     if not shutil.which(program):
