@@ -44,6 +44,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="how many random moments the crash test kills everything at (50 for the full proof)",
     )
     parser.addoption("--damaged-files", type=int, default=240, help="how many damaged files are inspected")
+    parser.addoption("--long-cases", type=int, help="run at most so many `long` cases of each test")
     parser.addoption("--rewrite-scripts", action="store_true", help="write the golden scripts' output anew")
     parser.addoption("--no-skips", action="store_true", help="a test that is skipped fails")
     parser.addoption("--real-starts", action="store_true", help="fork no command and no peer from a preloaded process")
@@ -60,6 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.import_plugin("tests.support.file_times")
     config.pluginmanager.import_plugin("tests.support.known_marks")
     config.pluginmanager.import_plugin("tests.any_speed")
+    config.pluginmanager.import_plugin("tests.support.campaigns")
     config.addinivalue_line("markers", "real_starts: its programs are not forks; see tests/support/forks.py")
     config.addinivalue_line("markers", "forking: forks pytest's own process many times; see `make test-forking`")
     config.addinivalue_line("markers", "linux(what): needs this, which only Linux has; skipped on other systems")
