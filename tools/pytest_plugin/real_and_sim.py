@@ -23,7 +23,13 @@ from shardkv.tools.pytest_plugin.items import (
     why_shardkv_both_is_unusable,
 )
 from shardkv.tools.pytest_plugin.options import seeds_to_parametrize
-from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures, patch_pytest_trio, watch_pytest_trio_failures
+from shardkv.tools.pytest_plugin.replay import repeat_discarded_call
+from shardkv.tools.pytest_plugin.trio_fixtures import (
+    ClusterStartWatcher,
+    left_out_fixtures,
+    patch_pytest_trio,
+    watch_pytest_trio_failures,
+)
 
 REMARKS_REPORT_ATTR = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
@@ -50,6 +56,23 @@ def pytest_itemcollected(item: Any) -> None:
         item.add_marker(pytest.mark.trio(run=partial(_run_real_or_simulated, item)), append=False)
 
 
+@pytest.hookimpl(hookwrapper=True, tryfirst=True)  # outside of the other wrappers, so that the repeat has new ones
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+    """Repeat a test whose run has been discarded because it asked for two clusters."""
+    __tracebackhide__ = True
+    outcome = yield
+    if (state := state_if_any(item)) is None or not state.is_discarded:
+        return
+    try:
+        repeat_discarded_call(item, None if outcome.excinfo is None else outcome.excinfo[1])
+    except BaseException as error:  # tidy: it becomes the outcome of the call
+        if not hasattr(outcome, "force_exception"):  # before pluggy 1.1
+            raise
+        outcome.force_exception(error)
+    else:
+        outcome.force_result([])
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
     """Put the remarks about a test's cluster into its report."""
@@ -63,7 +86,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         return
     if call.when == "teardown":
         state.remarks.clear()  # they keep whole worlds in memory
-    elif call.when == "call":
+    elif call.when == "call" and not state.is_discarded:
         remarks = [remark for find in state.remarks for remark in find()]
         if not report.failed:  # the report of a failure has them already
             remarks += _problems_found_on_disks(item)
@@ -133,6 +156,8 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
         state_of(item).notes.insert(0, lambda: [f"fixtures from autouse or usefixtures: {', '.join(further)}"])
     try:
         with pytest.MonkeyPatch.context() as patch, factory._faults.awaits.watching():
+            if further:
+                patch.setattr(factory, "_before_start", ClusterStartWatcher(item, further, patch).before_start)
             patch_pytest_trio(patch, list(further.values()))
             watch_pytest_trio_failures(patch, partial(mark_step_count_on_error, factory._faults.lines))
             patch.setattr(

@@ -1,4 +1,5 @@
-"""Run a test again without reporting it. Sweeps do that once for each crash."""
+"""Run a test again without reporting it. Sweeps do that once for each crash. A run that has asked for two clusters is
+repeated in a similar way."""
 
 from __future__ import annotations
 
@@ -47,13 +48,49 @@ def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pyt
                 failed, result = report, outcome
     state.reported = True
     item.user_properties[:] = properties
+    _reset_for_next_run(item)
+    progress.count_run(has_failed=bool(result.error))
+    return result, failed
+
+
+def repeat_discarded_call(item: Any, raised: BaseException | None) -> None:
+    """Tear down the function-scoped fixtures of a discarded run, set them up again, and call the test once more. Raise
+    what that call raises. `raised` is the exception of the discarded call.
+
+    All this happens within the call phase, so pytest, a sweep and `--shrink` see only one run.
+    """
+    __tracebackhide__ = True
+    from _pytest.runner import CallInfo
+
+    from shardkv.tools.testkit.world.sweeps.sweep import is_interruption
+
+    if raised is not None and is_interruption(raised):
+        raise raised
+    state, hooks = state_of(item), item.ihook
+    reported, restarts, properties = state.reported, state.restarts.copy(), list(item.user_properties)
+    state.reported = False
+    try:
+        # Plugins and fixtures keep their books by the reports. Nobody logs these, and the call's names no failure.
+        hooks.pytest_runtest_makereport(item=item, call=CallInfo.from_call(lambda: None, "call"))
+        tear_down = partial(hooks.pytest_runtest_teardown, item=item, nextitem=item.parent)
+        teardown = CallInfo.from_call(tear_down, "teardown", (pytest.exit.Exception, KeyboardInterrupt))
+        hooks.pytest_runtest_makereport(item=item, call=teardown)
+    finally:
+        state.reported, state.restarts, state.is_discarded = reported, restarts, False
+    _reset_for_next_run(item)
+    hooks.pytest_runtest_setup(item=item)  # also after a timeout, because pytest's own teardown is still to come
+    item.user_properties[:] = properties
+    if teardown.excinfo is not None and is_interruption(teardown.excinfo.value):
+        raise teardown.excinfo.value
+    hooks.pytest_runtest_call(item=item)
+
+
+def _reset_for_next_run(item: Any) -> None:
     item._report_sections.clear()
     if item.cls is not None:  # `self` is new, too
         vars(item).pop("_instance", None)
         item._obj = None
     item._initrequest()
-    progress.count_run(has_failed=bool(result.error))
-    return result, failed
 
 
 @contextmanager

@@ -4,9 +4,11 @@ For an async fixture, or a sync one that needs an async one, pytest gets only a 
 those placeholders that it reaches from the test's arguments, so it never runs one that comes from `autouse` or
 `usefixtures`.
 
-**The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster,
-unless it would start a second cluster. Any other gets only a remark: it may be meant for other tests, and running it
-could break a suite that passes.
+**The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster. Any
+other gets only a remark: it may be meant for other tests, and running it could break a suite that passes.
+
+A test with a special layout often stands in a file whose other tests get their cluster from such a fixture. Only a run
+can show that both start one. That run is discarded, and the test is repeated without the fixture.
 """
 
 from __future__ import annotations
@@ -18,16 +20,16 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.tools.pytest_plugin.cluster_starts import REAL_AND_SIM_FIXTURE_NAME, cluster_starters
-from shardkv.tools.pytest_plugin.items import real_or_sim_case, uses_fixture
+from shardkv.tools.pytest_plugin.items import real_or_sim_case, state_of, uses_fixture
 
-TEST_PSEUDO_FIXTURE_NAME = "<the test>"
+REAL_AND_SIM_FIXTURE_NAME = "shardkv_both"
 NOT_AN_ARGUMENT_REASON = (
     "pytest-trio runs it only if the test takes it as an argument, directly or through other fixtures"
 )
 SECOND_CLUSTER_REASON = (
     f"it would start a second cluster, and a test with {REAL_AND_SIM_FIXTURE_NAME} can have only one"
 )
+DISCARDED_RUN_MESSAGE = "the test is repeated without a fixture that starts another cluster"
 
 
 class FixtureSkippedByPytestTrio(NamedTuple):
@@ -57,18 +59,17 @@ def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
     for name, placeholder in unreached.items():
         if placeholder in needed and name not in info.initialnames:
             continue
-        added = _with_dependencies([placeholder]) - running
         if (
             name not in item.funcargs
             or not real_or_sim_case(item).kind
             or REAL_AND_SIM_FIXTURE_NAME not in _dependency_names(item, name)
         ):
             obstacle = NOT_AN_ARGUMENT_REASON
-        elif _would_start_second_cluster(item, values, running, added):
+        elif name in state_of(item).fixtures_with_second_cluster:
             obstacle = SECOND_CLUSTER_REASON
         else:
             obstacle = ""
-            running |= added
+            running |= _with_dependencies([placeholder])
         left_out.append(FixtureSkippedByPytestTrio(name, placeholder, obstacle))
     # One that we do not run for its own sake still runs if another one needs it.
     return [fixture for fixture in left_out if not fixture.obstacle or fixture.placeholder not in running]
@@ -106,20 +107,59 @@ def _fixture_and_overridden_defs(item: Any, name: str) -> Iterator[Any]:
             return
 
 
-def _would_start_second_cluster(item: Any, values: dict[str, Any], running: set[Any], added: set[Any]) -> bool:
-    """Return whether the test has a cluster of its own, while the `added` fixtures start another one. That is usual for
-    a test with a special layout in a file whose other tests share a fixture, and it must not begin to fail."""
-    functions = {
-        name: [one.func for one in _fixture_and_overridden_defs(item, name)]
-        for name in values
-        if name != REAL_AND_SIM_FIXTURE_NAME
-    }
-    # Pytest-trio has replaced `item.obj`.
-    functions[TEST_PSEUDO_FIXTURE_NAME] = [getattr(item.parent.obj, item.originalname, None)]
-    placeholders = {name: value for name, value in values.items() if _is_trio_fixture_placeholder(value)}
-    starters = cluster_starters(functions, {TEST_PSEUDO_FIXTURE_NAME, *placeholders})
-    starting = {placeholders[name] for name in starters - {TEST_PSEUDO_FIXTURE_NAME}}
-    return bool(starting & added) and (TEST_PSEUDO_FIXTURE_NAME in starters or bool(starting & running))
+class ClusterStartWatcher:
+    """The record of who asks for a cluster in one run of a test. `further` has the placeholders of the fixtures that we
+    add to that run, by name. Create it before `patch_pytest_trio` gives the fixtures hidden arguments."""
+
+    def __init__(self, item: Any, further: dict[str, Any], patch: pytest.MonkeyPatch) -> None:
+        self._state = state_of(item)
+        own = _with_dependencies(item.funcargs.get(name) for name in item._fixtureinfo.argnames)
+        self._added = {name: _with_dependencies([placeholder]) - own for name, placeholder in further.items()}
+        """For each further fixture, the placeholders that it needs and the test does not."""
+        self._needs = {user: _with_dependencies([user]) for user in own.union(*self._added.values())}
+        self._fixture_by_task: dict[object, Any] = {}
+        self._first: set[str] | None = None
+        """The further fixtures behind the first cluster, or None before it. It is empty for the test's own cluster."""
+        kind = import_module("pytest_trio.plugin").TrioFixture
+        run = kind.run
+
+        async def recorded_run(fixture: Any, *arguments: Any) -> None:
+            __tracebackhide__ = True
+            self._fixture_by_task[import_module("trio").lowlevel.current_task()] = fixture
+            await run(fixture, *arguments)
+
+        patch.setattr(kind, "run", recorded_run)
+
+    def before_start(self) -> None:
+        """Record that the current task asks for a cluster. If that is the second one, and a further fixture is behind
+        either of them, leave that fixture out from now on, and end this run as discarded."""
+        askers, state = self._askers(), self._state
+        fixtures = {name for name, added in self._added.items() if added & askers}
+        if self._first is None:
+            self._first = fixtures
+        elif (self._first or fixtures) and not state.is_discarded:
+            is_for_test = not (self._first and fixtures)
+            known = state.fixtures_with_second_cluster
+            # One that gave way to another fixture gets a new try, since it may only have started the test's cluster.
+            kept = {name: is_final for name, is_final in known.items() if is_final or not is_for_test}
+            state.fixtures_with_second_cluster = kept | dict.fromkeys(fixtures or self._first, is_for_test)
+            state.is_discarded = True
+        if state.is_discarded:
+            pytest.skip(DISCARDED_RUN_MESSAGE)  # which a test's `except Exception` does not catch
+
+    def _askers(self) -> set[Any]:
+        """Return the placeholders for which the current task works."""
+        task = import_module("trio").lowlevel.current_task()
+        while task not in self._fixture_by_task and task.parent_nursery is not None:
+            task = task.parent_nursery.parent_task
+        owner = self._fixture_by_task.get(task)
+        # A helper object may start the cluster in its own background task, for a fixture that is being set up.
+        users = {user for user, needs in self._needs.items() if owner in needs and _is_being_set_up(user)}
+        return users or {owner}
+
+
+def _is_being_set_up(placeholder: Any) -> bool:
+    return [one for one in _with_dependencies([placeholder]) if not one.setup_done.is_set()] == [placeholder]
 
 
 def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any] = ()) -> None:

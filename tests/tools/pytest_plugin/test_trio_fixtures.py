@@ -1,15 +1,10 @@
 """Fixtures that pytest-trio would leave out either run, or get one remark."""
 
 import re
-import runpy
-import warnings
-from contextlib import asynccontextmanager
-from functools import partial
 
 import pytest
 
-from shardkv.tools.pytest_plugin.cluster_starts import cluster_starters
-from tests.support.inner_pytest import run_pytest
+from tests.support.inner_pytest import failure_reports, run_pytest, run_test_file
 
 FILES = {
     "conftest.py": """
@@ -117,68 +112,165 @@ def test_a_fixture_of_the_cluster_runs_and_any_other_gets_one_remark(tmp_path):
     ]
 
 
-def test_a_start_of_a_cluster_is_seen_through_factory_fixtures():
-    def sync_factory(shardkv_both):
-        return partial(shardkv_both, groups=1)
+PATTERNS = """
+import functools, pytest, trio
+from collections import Counter
 
-    async def async_factory(shardkv_both):
-        yield lambda: shardkv_both(groups=1)
+ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
+SETUPS = Counter()
 
-    async def cluster(sync_factory):
-        async with sync_factory() as started:
-            yield started
+class Rig:
+    cluster = None
 
-    async def other_cluster(async_factory):
-        async with async_factory() as started:
-            yield started
+    def __init__(self, factory, nursery):
+        self.start, self.nursery, self.ran = functools.partial(factory, **ONE), nursery, []
 
-    async def late(request):
-        async with request.getfixturevalue("shardkv_both")():
+    async def start_in_background(self):
+        async def keep():
+            async with self.start() as self.cluster:
+                ready.set()
+                await trio.sleep_forever()
+
+        if self.cluster is None:
+            ready = trio.Event()
+            self.nursery.start_soon(keep)
+            await ready.wait()
+
+@pytest.fixture
+def setups(request):
+    SETUPS[request.node] += 1
+    return SETUPS[request.node]
+
+@pytest.fixture
+async def rig(shardkv_both, nursery, setups):
+    return Rig(shardkv_both, nursery)
+
+@pytest.fixture
+async def default(rig):
+    async with rig.start() as rig.cluster:
+        rig.ran.append("default")
+        yield
+
+@pytest.fixture
+async def own(rig):
+    async with rig.start() as cluster:
+        yield cluster
+
+@pytest.fixture
+async def on_default(rig, default):
+    rig.ran.append("on_default")
+
+@pytest.fixture
+async def on_own(rig, own):
+    rig.ran.append("on_own")
+
+@pytest.fixture
+async def on_demand(rig):
+    await rig.start_in_background()
+    rig.ran.append("on_demand")
+
+@pytest.mark.usefixtures("on_own")
+async def test_shared_helper(rig, own, setups):
+    assert (rig.ran, setups) == (["on_own"], 1)
+
+@pytest.mark.usefixtures("default")
+async def test_only_the_fixture_starts(rig, setups):
+    assert rig.cluster and (rig.ran, setups) == (["default"], 1)
+
+@pytest.mark.usefixtures("on_default", "on_own")
+async def test_fixture_first(rig, own, setups):
+    assert (rig.ran, setups) == (["on_own"], 2)
+
+@pytest.mark.usefixtures("on_own", "on_default")
+async def test_fixture_second(rig, own, setups):
+    assert (rig.ran, setups) == (["on_own"], 2)
+
+@pytest.mark.usefixtures("on_own", "default")
+async def test_two_fixtures(rig):
+    assert rig.ran == ["on_own"]
+
+@pytest.mark.usefixtures("on_demand")
+async def test_background_task(rig):
+    async with rig.start():
+        assert not rig.ran
+
+@pytest.mark.usefixtures("on_demand", "default")
+async def test_starts_the_tests_cluster(rig):
+    await rig.start_in_background()
+    assert rig.ran == ["on_demand"]
+
+def with_cluster(test):
+    @functools.wraps(test)
+    async def decorated(self, rig, **others):
+        async with rig.start():
+            await test(self, rig, **others)
+    return decorated
+
+class TestClass:
+    @pytest.fixture(autouse=True)
+    async def everywhere(self, rig):
+        async with rig.start() as rig.cluster:
             yield
 
-    async def killer(cluster):
-        return cluster.kill
+    @pytest.fixture(autouse=True)
+    def count(self, setups):
+        self.seen = [*getattr(self, "seen", []), setups]
 
-    async def only_names_it(shardkv_both, killer):
-        await killer("server-1-0")
+    @with_cluster
+    async def test_decorator(self, rig, tmp_path, caplog):
+        assert (rig.cluster, self.seen) == (None, [2])
 
-    functions = {function.__name__: [function] for function in locals().copy().values()}
-    assert cluster_starters(functions, functions.keys() - {"sync_factory"}) == {"cluster", "other_cluster", "late"}
+@pytest.mark.usefixtures("default")
+async def test_catches_everything(rig, setups):
+    try:
+        async with rig.start():
+            pass
+    except BaseException:
+        pass
 
+@pytest.mark.usefixtures("default")
+async def test_fails_in_the_repeat(rig, setups):
+    async with rig.start():
+        assert not setups
 
-def test_a_fixture_that_starts_a_cluster_and_yields_a_function_is_no_factory():
-    async def connect(shardkv_both):
-        async with shardkv_both() as cluster:
-            yield cluster.client
+@pytest.mark.sim_cluster_sweep("server-1-0", points="save.*", most=1)
+@pytest.mark.usefixtures("default")
+async def test_swept(rig, setups):
+    async with rig.start() as cluster, cluster.client() as kv:
+        await kv.put("key", b"value")
+    print(f"<{setups} setups>")
 
-    async def connect_by_stack(shardkv_both, stack):
-        return (await stack.enter_async_context(shardkv_both())).client
-
-    async def factory(shardkv_both):
-        @asynccontextmanager
-        async def start():
-            async with shardkv_both() as cluster:
-                yield cluster
-
-        return start
-
-    async def client(connect, connect_by_stack):
-        async with connect() as kv, connect_by_stack():
-            yield kv
-
-    async def cluster(factory):
-        async with factory() as started:
-            yield started
-
-    functions = {function.__name__: [function] for function in locals().copy().values()}
-    assert cluster_starters(functions, functions.keys()) == {"connect", "connect_by_stack", "cluster"}
+@pytest.mark.usefixtures("on_own")
+async def test_has_two_itself(rig, own):
+    async with rig.start():
+        pass
+"""
 
 
-@pytest.mark.parametrize("action", ["error", "always"])
-def test_a_warning_about_the_source_neither_hides_a_start_nor_is_repeated(tmp_path, action):
-    (file := tmp_path / "user.py").write_text(r'async def test(shardkv_both): return shardkv_both(), "\d+"')
-    with warnings.catch_warnings(action="ignore"):
-        test = runpy.run_path(str(file))["test"]
-    with warnings.catch_warnings(record=True, action=action) as caught:
-        assert cluster_starters({"test": [test]}, {"test"}) == {"test"}
-    assert not caught
+def remarks_in(output):
+    return sorted(re.findall(r"::test_(\w+)\[sim\](.*): the fixture `(\w+)` has not run: it would start", output))
+
+
+@pytest.mark.slow
+def test_only_a_fixture_that_starts_another_cluster_is_left_out(tmp_path):
+    output = run_test_file(tmp_path, PATTERNS, "-k", "[sim", "--shrink", "-rP", others=True)
+    assert "2 failed, 10 passed" in output, output
+    reports = failure_reports(output)
+    # A sweep and `--shrink` discard only their first run. Their runs are: the first one again, one with a crash and the
+    # reported one; and the first one again, and its replay.
+    assert "test_swept[sim]: 1 of" in output and "<4 setups>" in output
+    assert "assert not 3" in reports["test_fails_in_the_repeat[sim]"]
+    assert "Skipped" not in output and reports["test_fails_in_the_repeat[sim]"].count("their disks:") == 1
+    assert "this test has had its cluster" in reports["test_has_two_itself[sim]"]
+    assert remarks_in(output) == [
+        ("background_task", "", "on_demand"),
+        ("catches_everything", " and 4 more", "default"),
+        ("decorator", "", "everywhere"),
+        ("fixture_first", " and 1 more", "on_default"),
+    ]
+
+
+@pytest.mark.slow
+def test_a_discarded_run_has_not_missed_the_crash_that_was_asked_for(tmp_path):
+    options = "-k", "swept and [sim", "--sim-crash", "server-1-0:save.done:1"
+    assert "1 passed" in (output := run_test_file(tmp_path, PATTERNS, *options, others=True)), output

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
@@ -49,6 +49,8 @@ class ClusterFactory:
         """The simulated world, or None in the run on real processes."""
         self._test_is_running = False
         """Whether the pytest plugin is currently running the test."""
+        self._before_start: Callable[[], None] = lambda: None
+        """The pytest plugin's hook for each request for a cluster. It may raise to end the run."""
         self._faults = FaultLog(strict=True)
         self._cluster: Cluster | None = None
         self._down: dict[str, str] = {}
@@ -84,6 +86,7 @@ class ClusterFactory:
         __tracebackhide__ = True
         if not self._test_is_running:
             raise WrongCall("shardkv_both works only in a test that pytest-trio runs, not anyio or pytest-asyncio")
+        self._before_start()
         if self._cluster is not None:
             raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
         async with (
