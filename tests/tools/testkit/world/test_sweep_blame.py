@@ -231,6 +231,26 @@ def test_retries_that_multiply_are_held_back_but_the_pause_keeps_its_length() ->
     assert sweeps.MAX_RETRIES_IN_PAUSE < max(map(requests.count, set(requests))) < 2 * sweeps.MAX_RETRIES_IN_PAUSE
 
 
+@pytest.mark.parametrize("has_relay", [False, True])
+def test_plain_clients_get_all_their_retries(has_relay) -> None:
+    async def test(world):
+        async def handle():
+            requests.append(None)
+
+        requests = []
+        world.host("backend", serve, handle)
+        world.host("relay", serve, lambda: call("backend", 100))
+        async with trio.open_nursery() as nursery:
+            for host in ["backend", "backend", "relay"][: 2 + has_relay]:
+                nursery.start_soon(call, host, 1 if host == "backend" else 10)
+        counts.append(len(requests))
+
+    counts = []
+    sweep = run_sweep(test, hosts=["backend"], kinds=["pause"], most=3)
+    assert not sweep.failures and not sweep.has_taken_shortcuts
+    assert max(counts) > 1.5 * sweeps.MAX_RETRIES_IN_PAUSE
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("fails_anyway", [False, True])
 def test_a_failure_with_retries_held_back_counts_only_if_its_command_repeats_it(fails_anyway) -> None:

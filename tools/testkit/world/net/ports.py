@@ -73,6 +73,8 @@ class HostNetworkStack:
         self.has_connected = self.has_listened = False
         """Whether the host has ever listened on a TCP port, or bound a fixed UDP port. With `has_connected` (it has
         addressed another host), this tells servers from clients."""
+        self.last_accept_s = float("-inf")
+        """The world time at which a program of the host last accepted a TCP connection."""
         self._bindings: dict[tuple[str, int], list[PortBinding]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_EPHEMERAL_PORT

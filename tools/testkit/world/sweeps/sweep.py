@@ -50,11 +50,11 @@ It is enough for the coarse states of a few unsynced files and names. Most such 
 STATES_TO_TRY_AFTER_FAILURE = 30
 """How many more states of a point are tried after one has failed, in search of a simpler failure."""
 MAX_RETRIES_IN_PAUSE = 80
-"""The number of connections to a paused host after which further ones are held back. One client that retries once a
-second stays below it."""
+"""The number of connections to a paused host from relays (see `retry_limit`), after which further ones are held back.
+One loop that retries once a second stays below it."""
 MAX_RETRIES_IN_REPEATED_PAUSE = 4
 """The lower limit that replaces `MAX_RETRIES_IN_PAUSE` when a pause that has passed is repeated for each state of a
-later power cut."""
+later power cut. It applies to all hosts."""
 HELD_RETRIES_REMARK = "all retries during a pause (some clients were held back)"
 UNTRIED_TORN_FILES_REMARK = "most torn files and combined losses after a kill or pause"
 UNTRIED_TEST_CRASH_ALONE_REMARK = (
@@ -402,7 +402,9 @@ class Sweep:
         until = min(self._runs + STATES_TO_TRY_AFTER_FAILURE, self._run_budget())
         for run in (cause.run for cause in self.causes()):
             is_cheap_stop = (
-                len(run.cuts) == 1 and run.cuts[0].loss in KILL_AND_PAUSE_KINDS and run.retries <= MAX_RETRIES_IN_PAUSE
+                len(run.cuts) == 1
+                and run.cuts[0].loss in KILL_AND_PAUSE_KINDS
+                and run.relayed_retries <= MAX_RETRIES_IN_PAUSE
             )
             if not is_cheap_stop or not any(crash.lost_calls for crash in run.crashes):
                 continue
@@ -425,7 +427,7 @@ class Sweep:
             if self.problem or self._runs >= self._run_budget():
                 return
             has_losses = any(crash.result for crash in run.crashes)
-            if not run.fault or run.added_faults != 1 or not has_losses or run.retries > MAX_RETRIES_IN_PAUSE:
+            if not run.fault or run.added_faults != 1 or not has_losses or run.relayed_retries > MAX_RETRIES_IN_PAUSE:
                 continue
             lossless = SweepRun(self.hosts, run.cuts[:1], run.expected[:1], run.kinds)
             lossless.keeps_later_changes = True
@@ -529,6 +531,7 @@ class Sweep:
         run = SweepRun(self.hosts, (*before.cuts, point.next), expected, before.kinds)
         if self.takes_shortcuts and point.limits_retries:
             run.most_retries = MAX_RETRIES_IN_REPEATED_PAUSE if before.cuts else MAX_RETRIES_IN_PAUSE
+            run.limits_only_relays = not before.cuts
         return run
 
     def _needs_all_retries(self, point: _PointProgress, run: SweepRun, ending: RunOutcome) -> bool:

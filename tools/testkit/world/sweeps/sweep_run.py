@@ -157,6 +157,8 @@ class SweepRun(trio.abc.Instrument):
         self.most_retries: int | None = None
         """The number of connections to a paused host after which further ones are held back, or None for no limit. See
         `retry_limit`."""
+        self.limits_only_relays = False
+        """Whether `most_retries` leaves out the hosts that have accepted no connection during the pause."""
         self.keeps_later_changes = False
         """Whether the power cuts after its fault lose nothing. No command repeats such a run, so it is never
         reported."""
@@ -224,8 +226,8 @@ class SweepRun(trio.abc.Instrument):
         self._recovered = self.has_ended = False
         self.outlasts_pause = False
         """Whether the test was still running when the injected pause ended."""
-        self.retries = 0
-        """The number of connection attempts to the paused host."""
+        self.retries = self.relayed_retries = 0
+        """The number of connection attempts to the paused host: from all hosts, and from relays (`retry_limit`)."""
         self.unsynced_at: dict[int, tuple[set[str], set[str]]] = {}
         """The unsynced files and names at each of the test's own power cuts that followed retries during a pause, by
         the point's number."""
