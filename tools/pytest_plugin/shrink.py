@@ -83,9 +83,12 @@ def _shrink(
     limit_s = world.limit_s if world._ended_s is None else min(world.limit_s, 2 * world._ended_s + 60)
 
     tried: dict[Plan, list[pytest.TestReport]] = {}
+    is_cut_short = False
 
     def play(plan: Plan) -> bool:
+        nonlocal is_cut_short
         if plan not in tried and time.monotonic() > until:
+            is_cut_short = True
             return False
         if plan not in tried:
             state.plan = plan, limit_s
@@ -102,7 +105,12 @@ def _shrink(
         reports = tried[plan]
         what = f"{len(plan.faults)} of {len(drawn.faults)} random faults"
         what += f", without the hosts {', '.join(plan.off)}" if plan.off else ""
-        lines = [f"the smallest world that fails has {what}", _write_shrunk_test(item, world.seed, plan)]
+        finding = f"the smallest world that fails has {what}"
+        if is_cut_short:
+            finding = (
+                f"the search ran out of time after {SHRINK_TIME_LIMIT_S:g} s; its smallest world so far has {what}"
+            )
+        lines = [finding, _write_shrunk_test(item, world.seed, plan, is_smallest=not is_cut_short)]
         if plan != drawn:
             lines.append("the report above shows that world, but its command with the seed repeats the original run")
     failed = next(report for report in reports if report.failed)
@@ -110,12 +118,13 @@ def _shrink(
     return reports
 
 
-def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan) -> str:
+def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan, *, is_smallest: bool) -> str:
     """Write the shrunk test to a file of its own, and return a report line that says how to run it, or why it could not
     be written."""
     name = f"{item.originalname}_seed_{seed}"
     try:
-        source = "".join(f"{line}\n" for line in _shrunk_test_source(item, name, seed, plan)).encode()
+        lines = _shrunk_test_source(item, name, seed, plan, is_smallest=is_smallest)
+        source = "".join(f"{line}\n" for line in lines).encode()
         path = _write_without_replacing(file_of(item).parent, name, source)
     except (ValueError, OSError) as error:
         return f"it is not written as a test: {error}"
@@ -140,7 +149,7 @@ def _write_without_replacing(folder: Path, name: str, source: bytes) -> Path:
         path = folder / f"{name}_{next(numbers)}.py"
 
 
-def _shrunk_test_source(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[str]:
+def _shrunk_test_source(item: pytest.Function, name: str, seed: int, plan: Plan, *, is_smallest: bool) -> Iterator[str]:
     """Yield the source lines of the shrunk test. It calls the original test, and imports the fixtures from that test's
     file."""
     module, info = item.module.__name__, item._fixtureinfo
@@ -150,7 +159,8 @@ def _shrunk_test_source(item: pytest.Function, name: str, seed: int, plan: Plan)
     test, call = item.originalname, "play"
     if item.cls is not None:
         test, call = item.cls.__name__, f"play().{test}"
-    yield f'"""The smallest world in which `{item.originalname}` fails. Written by `pytest --shrink`."""'
+    which = "The smallest" if is_smallest else "A"
+    yield f'"""{which} world in which `{item.originalname}` fails. Written by `pytest --shrink`."""'
     yield from ("", "import pytest")
     yield f"from {module} import {test} as play"
     if fixtures:

@@ -176,6 +176,18 @@ def test_the_smallest_world_that_fails_is_written_as_a_test(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
+def test_a_search_that_runs_out_of_time_does_not_call_its_world_the_smallest(tmp_path: Path) -> None:
+    slow_clock = """
+import itertools, types
+from shardkv.tools.pytest_plugin import shrink
+shrink.time = types.SimpleNamespace(monotonic=itertools.count(step=40).__next__)
+"""
+    said = run_test_file(tmp_path, SHRINKABLE + slow_clock, "--sim-seed", "2", "--shrink")
+    assert re.search(r"ran out of time after 60 s; its smallest world so far has (\d\d) of \1 random", said), said
+    assert "smallest" not in (tmp_path / "test_nobody_is_killed_seed_2.py").read_text()
+
+
+@pytest.mark.slow
 def test_a_shrunk_test_replaces_neither_a_users_file_nor_that_of_another_parameter(tmp_path: Path) -> None:
     edited = tmp_path / "test_fails_seed_2.py"
     edited.write_text("# edited by hand\n")
