@@ -209,6 +209,28 @@ def test_the_states_after_a_kill_are_few_and_keep_their_names(size, one_later_cu
     assert not sweep.has_taken_shortcuts and states.items() < many.items()
 
 
+@pytest.mark.parametrize(("stores", "needless"), [(True, "'pause'"), (False, "'kill' and 'pause'")])
+def test_a_udp_server_is_told_which_kinds_to_remove(stores, needless) -> None:
+    async def answer():
+        with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as sock:
+            await sock.bind(("0.0.0.0", 7))
+            while True:
+                _, client = await sock.recvfrom(9)
+                if stores:
+                    Path("log").write_text("x")
+                await sock.sendto(b"+", client)
+
+    async def test(world):
+        world.host("server", answer)
+        await trio.sleep(1)
+        with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as sock:
+            await sock.sendto(b"?", ("server", 7))
+            await sock.recv(9)
+
+    problem = run_sweep(test, hosts=["server"], kinds=ALL_FOUR).problem
+    assert "no TCP connection" in problem and problem.endswith(f"remove {needless} from `kinds`.")
+
+
 async def forwards_to_a_backend(world, requests, check=lambda world: None):
     """The server starts a retry loop for each retry of its client."""
 

@@ -75,7 +75,7 @@ NO_POINT_REASONS = {
     "cancel": "no call inside of `with world.cancellable():` ran",
     "dns-error": "no host looked up the name of another",
 }
-"""For each kind of fault, why a test may have no point for it. The kinds that are not listed need a connection."""
+"""For each kind of fault, why a test may have no point for it. The kinds not listed need a TCP connection."""
 
 
 def is_pytest_timeout(error: BaseException) -> bool:
@@ -440,10 +440,14 @@ class Sweep:
 
     def _kinds_without_points(self, first: SweepRun) -> str:
         found = {kind for point in _points_without_fine_ones(first) for kind in point.kinds or ["crash"]}
-        for kind in (kind for kind in first.kinds if kind not in found):
-            why = NO_POINT_REASONS.get(kind, "no connection between two hosts has a point for it")
+        missing = [kind for kind in first.kinds if kind not in found]
+        # All at once, since a server without TCP can lack several.
+        named = " and ".join(repr(kind) for kind in dict.fromkeys(missing) if kind in self.kinds)
+        advice = f" If that is as intended, remove {named} from `kinds`." if named else ""
+        for kind in missing:
+            why = NO_POINT_REASONS.get(kind, "no TCP connection between two hosts has a point for it")
             if kind == "cancel" or kind in self.kinds:
-                return f"The sweep has no point for {kind!r}: {why}."
+                return f"The sweep has no point for {kind!r}: {why}.{advice}"
             self.gaps.add(f"{kind} ({why})")
         return ""
 
@@ -747,7 +751,7 @@ def _explain_no_traffic(first: SweepRun) -> str:
         return ""
     who = f"The host {idle[0]!r} has no" if idle else "No host has a"
     kinds = ", ".join(kind for kind in first.kinds if kind != "cancel")
-    return f"{who} point for {kinds}. Only connections and lookups between two hosts count."
+    return f"{who} point for {kinds}. Only TCP connections and lookups between two hosts count."
 
 
 def _sample(points: list[tuple[SweepRun, int]], most: int, series: str) -> list[tuple[SweepRun, int]]:
