@@ -30,6 +30,7 @@ from shardkv.raftlog.sessions import (
     StoredReply,
     counters,
     decode_session,
+    recount_sessions,
 )
 from shardkv.raftlog.storage import (
     CorruptLog,
@@ -553,3 +554,27 @@ def _decode_session(key: bytes, payload: bytes) -> Session:
         return decode_session(payload)
     except BadSession as error:
         raise CorruptRecord(SESSIONS_TABLE, key, str(error)) from error
+
+
+# --- rows against their records ---------------------------------------------------------------------------------------
+
+
+def shard_problems(machine: VersionedMachine, state: ReadTxn) -> Iterator[str]:
+    """Check each shard's rows and sessions against the counts, sizes and hashes in its records."""
+    for shard in range(machine.shard_count(state)):
+        record = machine.record(state, shard)
+        if record.state not in SHARD_STATES_WITH_DATA:
+            continue
+        scope = shard_key_prefix(shard, record)
+        rows = size = total = 0
+        for key, payload in versioned.rows_from(state, scope, scope, prefix_stop(scope)):
+            rows += 1
+            size += len(key) + len(payload) - versioned.VERSION_BYTES
+            total = (total + versioned.row_hash(key, payload)) % versioned.HASH_MODULUS
+        if (rows, size, total) != (record.rows, record.size, record.hash):
+            expected = f"its record says {record.rows} of {record.size}, or a hash differs"
+            yield f"shard {shard}: {rows} rows of {size} bytes, {expected}"
+        kept = counters(state, scope)
+        sessions, sessions_hash = recount_sessions(state, scope)
+        if (sessions, sessions_hash) != (kept.sessions, kept.hash):
+            yield f"shard {shard}: {sessions} sessions of clients, its record says {kept.sessions}, or a hash differs"

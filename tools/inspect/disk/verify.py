@@ -16,12 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shard_count
-from shardkv.machine.shards import shard_key_prefix
 from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, compute_checkpoint, undo_records_leading_to
 from shardkv.raftlog.codec import INT_LIMIT, CodecError, loads_stored, unpack_entry
-from shardkv.raftlog.sessions import counters, recount_sessions
 from shardkv.raftlog.storage import (
     EMPTY_MEMBERSHIP,
     CorruptLog,
@@ -36,7 +33,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, ZERO_LOG_ID, Entry, HardState, LogId
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
-from shardkv.store.records import RECORD_HEADER_BYTES, RECORDS_PER_PROGRESS_REPORT, prefix_stop
+from shardkv.store.records import RECORD_HEADER_BYTES, RECORDS_PER_PROGRESS_REPORT
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.entry_events import events_of
 from shardkv.tools.inspect.disk.peer_directory import (
@@ -52,7 +49,7 @@ from shardkv.tools.inspect.disk.peer_directory import (
 )
 from shardkv.tools.inspect.disk.read_facts import UnappliedMembershipsAndMoves, custom_machine_facts, peer_facts
 from shardkv.tools.inspect.disk.readable_entries import entry_digest, index_range
-from shardkv.tools.inspect.disk.stored_state import SHARD_STATES_WITH_DATA
+from shardkv.tools.inspect.disk.stored_state import shard_problems
 from shardkv.tools.inspect.disk.undo_window import undo_log_damage
 from shardkv.tools.inspect.messages.disk_facts import EMPTY_STATE_FINDING_TEXT, ProblemKind
 from shardkv.tools.inspect.messages.json_lines import MoveStepEvent, write_json_line
@@ -183,7 +180,7 @@ def _check_contents(peer: OpenPeer, report: VerifyReport, progress: _Progress, c
     with peer.view() as view:
         unapplied = None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
         if not report.findings:
-            report.add("state", [*_state_hash_problems(view), *_shard_problems(view)])
+            report.add("state", [*_state_hash_problems(view), *shard_problems(view.machine, view.state)])
         if _should_include_facts(report, compared):
             report.facts = peer_facts(peer, view, unapplied) | _undo_log_facts(peer.directory, view, report.revokes)
 
@@ -426,24 +423,3 @@ def _state_hash_problems(view: PeerView) -> Iterator[str]:
     found = view.machine.state_hash(view.state)
     if found != stored:
         yield f"the state at {format_position(applied)} has the hash {found.hex()}, the stored hash is {stored.hex()}"
-
-
-def _shard_problems(view: PeerView) -> Iterator[str]:
-    """Check each shard's rows and sessions against the counts, sizes and hashes in its records."""
-    for shard in range(view.machine.shard_count(view.state)):
-        record = view.machine.record(view.state, shard)
-        if record.state not in SHARD_STATES_WITH_DATA:
-            continue
-        scope = shard_key_prefix(shard, record)
-        rows = size = total = 0
-        for key, payload in versioned.rows_from(view.state, scope, scope, prefix_stop(scope)):
-            rows += 1
-            size += len(key) + len(payload) - versioned.VERSION_BYTES
-            total = (total + versioned.row_hash(key, payload)) % versioned.HASH_MODULUS
-        if (rows, size, total) != (record.rows, record.size, record.hash):
-            expected = f"its record says {record.rows} of {record.size}, or a hash differs"
-            yield f"shard {shard}: {rows} rows of {size} bytes, {expected}"
-        kept = counters(view.state, scope)
-        sessions, sessions_hash = recount_sessions(view.state, scope)
-        if (sessions, sessions_hash) != (kept.sessions, kept.hash):
-            yield f"shard {shard}: {sessions} sessions of clients, its record says {kept.sessions}, or a hash differs"

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import read_hard_state_copies, read_snapshot_install_intent, read_start_count
-from shardkv.raftlog.types import ZERO_LOG_ID, Entry, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, Entry, HardState, LogId
 from shardkv.store.engine import ReadTxn
 from shardkv.tools.inspect.text.formatting import format_position
 from shardkv.tools.testkit.audit.facts import (
@@ -81,7 +81,8 @@ def _has_no_pending_save(core: CoreState) -> bool:
 
 
 def _hard_state_facts(core: CoreState) -> Facts:
-    hard = core.hard(core.commit)
+    # Not `core.hard`: it builds what is saved, so its mistake would be on both sides.
+    hard = HardState(core.term, core.vote, core.commit, core.mode, core.recover_to)
     return vote_facts(hard) | {"mode": format_voting_mode(hard)}
 
 

@@ -110,7 +110,7 @@ def _checksum(entries: Sequence[Entry]) -> int:
 def format_membership(members: Membership) -> str:
     """Describe a membership."""
     details = [f"level {members.level}", f"next id {members.next_id}"]
-    details += [f"peer {one.id} added at {one.address!r}" for one in members.additions]
+    details += [f"peer {one.id} added at {one.address!r} on disk {one.disk}" for one in members.additions]
     learners = f" and the learners {_format_peers(members.learners)}" if members.learners else ""
     return f"the voters {_format_peers(members.voters)}{learners} ({', '.join(details)})"
 

@@ -27,6 +27,7 @@ from shardkv.raftlog.types import ZERO_LOG_ID, HardState, InitialState, LogId, M
 from shardkv.store.engine import Engine, EngineFenced, StoreError
 from shardkv.store.failpoints import DurableStepFailpoints
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.disk.stored_state import shard_problems
 from shardkv.tools.testkit.audit.differences import (
     entries_between,
     fact_differences,
@@ -46,6 +47,8 @@ MAX_AUDITED_LOG_BYTES = 256 << 10
 """The log size above which the audit does not read the log back, because that would delay the peer's heartbeats."""
 MAX_AUDITED_ROWS_PER_TABLE = 64
 """How many of a flush's rows are read back from each table."""
+MAX_RECOUNTED_BYTES = 256 << 10
+"""The size up to which all rows of an installed snapshot are read back. More would delay the peer."""
 SKIP_REASON_LONG_LOG, SKIP_REASON_DAMAGED = (
     f"the log had over {MAX_AUDITED_LOG_BYTES >> 10} KiB",
     "the running peer's disk was damaged",
@@ -58,6 +61,7 @@ class _PendingWrite(NamedTuple):
 
     facts: Facts
     rows: Sequence[tuple[str, bytes, bytes | None]] = ()
+    is_installation: bool = False
 
 
 class RunningPeerAuditor:
@@ -124,7 +128,9 @@ class RunningPeerAuditor:
 
     def installing(self, at: LogId, membership: Membership, state_hash: bytes, time_ms: int) -> None:
         """Remember what this installation must store."""
-        self._storing[SWITCH_SLOT_STEP] = _PendingWrite(snapshot_facts(at, membership, state_hash, time_ms))
+        self._storing[SWITCH_SLOT_STEP] = _PendingWrite(
+            snapshot_facts(at, membership, state_hash, time_ms), is_installation=True
+        )
 
     def committed(self, step: DurableStepFailpoints) -> None:
         """Read back what a start would find after this commit. The log is read back only after a sample of the
@@ -246,6 +252,10 @@ class RunningPeerAuditor:
             for table, key, payload in storing.rows:
                 if restarted.overlay.get(table, key) != payload:
                     yield f"state/ would lack the last change of row {key!r:.80} in the table {table}"
+            # The hash is made of the shards' records, which arrive with the snapshot even if its rows are lost.
+            recounts = storing.is_installation and restarted.live.size_bytes(live.machine.tables) <= MAX_RECOUNTED_BYTES
+            if machine and recounts:
+                yield from (f"state/ would have, in {wrong}" for wrong in shard_problems(machine, restarted.overlay))
 
     def _replay_differences(self, expected: Facts) -> Iterator[str]:
         """Find state that only the peer's memory has, by applying the unflushed entries to the stored state."""

@@ -1,6 +1,6 @@
 """A difference between two long values shows what differs."""
 
-from shardkv.raftlog.types import Member, Membership
+from shardkv.raftlog.types import Addition, Member, Membership
 from shardkv.tools.testkit.audit.differences import fact_differences
 from shardkv.tools.testkit.audit.facts import abridge_to_differences, format_membership
 
@@ -21,3 +21,8 @@ def test_short_values_and_those_that_differ_only_in_order_stay_whole():
         f"the voters [{', '.join(str(peer.incarnation) for peer in peers)}]" for peers in (PEERS, PEERS[::-1])
     )
     assert abridge_to_differences(first, second) == (first, second)
+
+
+def test_members_that_differ_only_in_the_disk_of_an_addition_are_told_apart():
+    one, other = (Membership(PEERS, additions=(Addition(3, "host:1", disk),)) for disk in (0, 7))
+    assert format_membership(one) != format_membership(other)

@@ -9,7 +9,7 @@ import trio
 from shardkv.raftlog import election, maintenance, node, recovery, rsm, snapshot, storage
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.types import ZERO_LOG_ID, LogId
+from shardkv.raftlog.types import ZERO_LOG_ID, LogId, VotingMode
 from shardkv.testing import Simulation, start_cluster
 from shardkv.tools.testkit.audit import running
 from shardkv.tools.testkit.audit.results import GAP_NO_WRITE_CHECKED, AuditResults, LiveCheck, RestartResult
@@ -56,6 +56,11 @@ def other_rows(txn, table, rows, put=storage.SlotWriteTxn._put_rows, **more):
     put(txn, table, [row for row in rows if b"request/" not in row[0]], **more)
 
 
+def chunk_without_requests(data, tables, unpack=snapshot.unpack_chunk):
+    *head, rows = unpack(data, tables)
+    return *head, [row for row in rows if b"request/" not in row[1]]
+
+
 @pytest.mark.parametrize("kind", ["simulated", "as a real peer"])
 @pytest.mark.parametrize(
     ("bug", "words"),
@@ -76,6 +81,7 @@ def other_rows(txn, table, rows, put=storage.SlotWriteTxn._put_rows, **more):
             (snapshot, "write_slot_switch", lambda *args: storage.write_slot_switch(*args[:-1])),
             "snapshot.flip.done, its state's time",
         ),
+        ((snapshot, "unpack_chunk", chunk_without_requests), "snapshot.flip.done, state/ would have, in shard"),
     ],
 )
 def test_a_wrong_write_is_named_with_its_difference(monkeypatch, kind, bug, words):
@@ -84,6 +90,20 @@ def test_a_wrong_write_is_named_with_its_difference(monkeypatch, kind, bug, word
     monkeypatch.setattr(*bug)
     with pytest.raises(AssertionError, match=f"server-... would not recover: after a crash .*{words}"):
         Simulation(1, 60)(install_a_snapshot)
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("left_out", [{"mode": VotingMode.VOTER}, {"recover_to": LogId(9, 9)}], ids=["mode", "goal"])
+def test_a_mistake_in_what_the_core_saves_is_not_what_the_audit_expects(monkeypatch, left_out):
+    async def body(world):
+        cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+        await cluster.kill("server-0-0")
+        await cluster.replace("server-0-0")
+
+    hard = CoreState.hard
+    monkeypatch.setattr(CoreState, "hard", lambda *args: replace(hard(*args), **left_out))
+    with pytest.raises(AssertionError, match=r"server-0-0 would not recover: .* its mode would be .*, not recovering"):
+        Simulation(1, 60)(body)
 
 
 def asking(change, on_request_vote=election.on_request_vote):
