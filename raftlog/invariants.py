@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.messages import AppendReply, HeartbeatReply, RequestVote, SnapshotReply, VoteReply
-from shardkv.raftlog.state import Candidate, CoreState, Effects, Leader, Progress, SendMode, quorum_value
-from shardkv.raftlog.types import Entry, LogId, PeerId, RaftRole
+from shardkv.raftlog.state import Candidate, CoreState, Effects, Leader, Progress, SendMode
+from shardkv.raftlog.types import Entry, LogId, Membership, PeerId, RaftRole, VotingMode
 
 NO_BYTE_LIMIT = 1 << 62
 
@@ -104,7 +104,8 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
     last = state.log.last.index
     if state.vote != state.me:
         raise _invariant_error(core, f"it leads, but voted for {state.vote}")
-    if not state.electable:
+    # The core has asked `electable` itself, so a mistake there must not excuse it.
+    if not state.electable or state.mode is not VotingMode.VOTER or state.me not in state.membership.voting:
         raise _invariant_error(core, "it leads, but is not electable")
     first_term = state.log.term_at(leader.term_start)
     is_compacted = leader.term_start < state.log.base.index
@@ -332,11 +333,19 @@ def _check_read_round_confirmed(core: RaftCore, before: CoreCapture, context: in
     seen.append((state.me, float("inf")))
     then = state.log.membership_at(max(index, state.log.base.index))
     gone = [(peer, float("inf")) for peer in then.voting if peer not in leader.progress and peer != state.me]
-    confirmed = max(quorum_value(state.membership, seen), quorum_value(then, [*seen, *gone]))
+    confirmed = max(_reached_by_majority(state.membership, seen), _reached_by_majority(then, [*seen, *gone]))
     if context > confirmed:
         raise _invariant_error(
             core, f"confirmed the reads at {index} of round {context}: a quorum has acknowledged {confirmed:g}"
         )
+
+
+def _reached_by_majority(members: Membership, values: Sequence[tuple[PeerId, float]]) -> float:
+    """Return the greatest value that most voters have reached. The core uses `quorum_value` and `Membership.quorum` for
+    that, so its check must not."""
+    by_peer = dict(values)
+    ranked = sorted(by_peer.get(voter.id, float("-inf")) for voter in members.voters)
+    return ranked[(len(ranked) - 1) // 2] if ranked else float("-inf")
 
 
 # --- the effects of a core ---------------------------------------------------------------------------------------

@@ -92,6 +92,15 @@ def test_a_broken_core_is_found(part, changes, said):
         check_core(lone.core)
 
 
+@pytest.mark.pure
+def test_a_leader_that_may_not_vote_is_found_although_the_core_calls_it_electable(monkeypatch):
+    lone = leader()
+    lone.state.mode = VotingMode.RECOVERING
+    monkeypatch.setattr(type(lone.state), "electable", True)
+    with pytest.raises(InvariantBroken, match="not electable"):
+        check_core(lone.core)
+
+
 def change(lone, **fields):
     """Past the rules."""
     lone.core.propose_many([membership_proposal(replace(lone.state.membership, **fields), 0)], lone.now)

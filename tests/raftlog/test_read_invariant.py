@@ -46,6 +46,15 @@ def test_a_round_that_no_counting_voter_has_answered_must_not_be_confirmed(repli
         check_transition(seen, core)
 
 
+def test_the_check_counts_the_majority_by_itself():
+    core, _ = waiting_read()
+    seen, leader = capture_core(core), core.state.role
+    object.__setattr__(core.state.membership, "quorum", 1)  # the mistake by which the core confirms the round alone
+    leader.confirmed.append(leader.rounds.popleft())
+    with pytest.raises(InvariantBroken, match="a quorum has acknowledged"):
+        check_transition(seen, core)
+
+
 def test_a_confirmed_round_must_wait_for_the_state_machine():
     core, reply = waiting_read()
     reply(counts=True)

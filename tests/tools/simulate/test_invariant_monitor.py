@@ -6,8 +6,10 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.raftlog import leadership
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.machine import Operation
+from shardkv.raftlog.state import CoreState, Leader, Progress
 from shardkv.raftlog.storage import index_key
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
@@ -38,4 +40,22 @@ def test_an_entry_that_counts_as_durable_is_on_the_disk(lost: int | None) -> Non
         simulate(body)
         return
     with pytest.RaisesGroup(pytest.RaisesExc(InvariantBroken, match="no such entry"), flatten_subgroups=True):
+        simulate(body)
+
+
+@pytest.mark.pure
+def test_a_leader_must_not_count_what_a_follower_has_not_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(world: SimWorld) -> None:
+        world._watch = InvariantMonitor()
+        group = SimGroup(world, 0, 3, KvMachine)
+        group.start()
+        await trio.sleep(2)
+
+    def count_for_all(state: CoreState, leader: Leader, _: Progress, match: int) -> None:
+        for progress in leader.progress.values():
+            advance_match(state, leader, progress, match)
+
+    advance_match = leadership._advance_match
+    monkeypatch.setattr(leadership, "_advance_match", count_for_all)
+    with pytest.RaisesGroup(pytest.RaisesExc(InvariantBroken, match="has acknowledged only"), flatten_subgroups=True):
         simulate(body)

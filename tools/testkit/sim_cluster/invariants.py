@@ -139,6 +139,17 @@ def _decode_entry_term(key: bytes, record: bytes) -> int:
     return unpack_entry(loads(verify_and_unwrap_record("entries", key, record))).term
 
 
+def _acknowledged_index(message: Message) -> int:
+    """Return the index up to which `message` says that its sender has the log on disk, or 0."""
+    match message:
+        case AppendReply(match=int(index)) | HeartbeatReply(match=index):
+            return index
+        case SnapshotReply(snapshot=(_, at), installed=True):
+            return at.index
+        case _:
+            return 0
+
+
 class MonitoredCore(RaftCore):
     """A Raft core whose invariants are checked after each call."""
 
@@ -160,6 +171,8 @@ class MonitoredCore(RaftCore):
         self._gid = gid
         self._reported_role: tuple[str, int] = ("", 0)
         self._last_led_term = 0
+        self._acknowledged: dict[tuple[int, PeerId], int] = {}
+        """For each (term, follower), the highest index that a message to this core has acknowledged."""
         self._witness = witness
         self._disk = disk
         self._clock = clock
@@ -179,12 +192,24 @@ class MonitoredCore(RaftCore):
             self._watch.on_role(self._gid, self.state.me, *now)
         if self._watch.invariants:
             check_core(self)
+            if self.state.commit > self._before.commit.index and isinstance(self.state.role, Leader):
+                self._check_matches(self.state.role)
             self._before = check_transition(self._before, self)
             self._witness.observe(self)
             self._check_lease()
             if isinstance(self.state.role, Leader) and self._last_led_term < self.state.term:
                 self._last_led_term = self.state.term
                 self._check_leases_of_others()
+
+    def _check_matches(self, leader: Leader) -> None:
+        """Check that each follower has acknowledged what the leader counts for it. `check_transition` judges a commit
+        by those counts, from which the leader has computed it."""
+        for peer, progress in leader.progress.items():
+            if progress.match > (acknowledged := self._acknowledged.get((self.state.term, peer), 0)):
+                raise InvariantBroken(
+                    f"peer {self.state.me} (term {self.state.term}) counts entry {progress.match} as durable at "
+                    f"peer {peer}, which has acknowledged only entry {acknowledged}"
+                )
 
     # --- calls that change it --------------------------------------------------------------------------------------
 
@@ -200,6 +225,9 @@ class MonitoredCore(RaftCore):
         """See `RaftCore.step`."""
         old_events = len(self.state.events)
         old_term = self.state.term
+        if index := _acknowledged_index(envelope.message):
+            key = envelope.message.term, envelope.sender
+            self._acknowledged[key] = max(index, self._acknowledged.get(key, 0))
         super().step(envelope, now)
         self._check_step()
         if self._watch.invariants:
@@ -360,12 +388,9 @@ class MonitoredCore(RaftCore):
                 self._record_promised_term()
                 hard = self._stored_hard_state()
                 self._require(hard.term == term and hard.vote == envelope.to, message)
-            case AppendReply(match=int(index)) | HeartbeatReply(match=index) if index > 0:
-                self._check_durable(index, message)
-            case SnapshotReply(snapshot=(_, at), installed=True):
-                self._check_durable(at.index, message)
             case _:
-                pass
+                if index := _acknowledged_index(message):
+                    self._check_durable(index, message)
 
     def _check_saved(self, end: int) -> None:
         """Check that the disk has no log entry beyond index `end`, where the save that just finished ends."""
