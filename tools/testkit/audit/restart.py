@@ -12,6 +12,7 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from shardkv.peer.hardware import NodeStartedCallback, no_audit
 from shardkv.raftlog.machine import StateMachine
@@ -20,7 +21,7 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.sessions import MAX_SESSIONS_PER_SCOPE
 from shardkv.raftlog.storage import awaits_release_after_rollback
 from shardkv.raftlog.types import ZERO_LOG_ID, HardState, LogId, VotingMode
-from shardkv.store.engine import Engine
+from shardkv.store.engine import CorruptRecord, Engine
 from shardkv.tools.inspect.text.formatting import format_position
 from shardkv.tools.testkit.audit.facts import (
     Facts,
@@ -44,6 +45,7 @@ from shardkv.tools.testkit.audit.stored import (
 GAP_LOG_UNREADABLE, GAP_PEER_EXITED = "log/ was unreadable", "the peer ended in its start"
 GAP_LOG_DAMAGED, GAP_STATE_LOST = "log/ was damaged", "state/ was damaged or lost"
 GAP_CUSTOM_STATE_MACHINE, GAP_REPLAY_UNFINISHED = "the state machine is the test's own", "the replay did not finish"
+GAP_REPLAY_FAILED = "the audit's own replay failed"
 STATE_DEPENDENT_FACTS = ("snapshot", "commit index", "committed members")
 
 
@@ -93,15 +95,20 @@ def _check_empty_peer_cannot_vote(peer: str, report: ReportResultCallback, node:
         )
 
 
+class _Replay(NamedTuple):
+    """The result of the audit's own replay: the facts by position, or the `gap` that says why there are none."""
+
+    states: dict[LogId, Facts]
+    gap: str = ""
+
+
 class _RestartAudit:
     """The audit of one restart. It is created after the disk has been read, and before the peer opens it."""
 
-    def __init__(
-        self, peer: str, before: DiskContents, states: dict[LogId, Facts], report: ReportResultCallback
-    ) -> None:
+    def __init__(self, peer: str, before: DiskContents, replay: _Replay, report: ReportResultCallback) -> None:
         self._peer = peer
         self._before = before
-        self._states = states
+        self._replay = replay
         self._report = report
         self._differences: dict[str, str] = {}
         self._gap = ""
@@ -118,11 +125,11 @@ class _RestartAudit:
         self._compare_with_old_disk(running, was_emptied)
         self._compare_with_new_disk(running, after)
         if self._gap:  # the repaired disk says what there is to replay
-            self._states = _expected_facts_after_replay(after, rsm.writer.engine, rsm.machine)
+            self._replay = _expected_facts_after_replay(after, rsm.writer.engine, rsm.machine)
         if new_machine_like(rsm.machine) is None or rsm.sessions_max != MAX_SESSIONS_PER_SCOPE:
             self._report_result(GAP_CUSTOM_STATE_MACHINE)
-        elif not self._states:
-            self._report_result(GAP_STATE_LOST)
+        elif self._replay.gap:
+            self._report_result(self._replay.gap)
         else:
             self._report_result(GAP_REPLAY_UNFINISHED)
             self._await_replay(rsm, running.last)
@@ -171,7 +178,7 @@ class _RestartAudit:
             was_replaced = rsm.overlay is not overlay  # a snapshot has overtaken the replay
             if was_replaced or rsm.applied.index >= last.index:
                 rsm.on_applied = None
-            if not was_replaced and (expected := self._states.get(rsm.applied)):
+            if not was_replaced and (expected := self._replay.states.get(rsm.applied)):
                 with suppress(*DISK_READ_ERRORS):  # the test has damaged the state meanwhile
                     self._record_differences(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
                     self._report_result()
@@ -203,14 +210,15 @@ def _core_state_of_node(node: Node) -> InitialRaftCoreState:
     )
 
 
-def _expected_facts_after_replay(
-    stored: DiskContents, state: Engine | None, machine: StateMachine
-) -> dict[LogId, Facts]:
-    """Return the result of `facts_after_replay`, or nothing if the disk does not determine the state."""
-    own_copy = new_machine_like(machine)
-    if own_copy is None or state is None or stored.raft is None or stored.raft.snapshot is None:
-        return {}
+def _expected_facts_after_replay(stored: DiskContents, state: Engine | None, machine: StateMachine) -> _Replay:
+    """Return the result of `facts_after_replay`, or why there is none."""
+    if (own_copy := new_machine_like(machine)) is None:
+        return _Replay({}, GAP_CUSTOM_STATE_MACHINE)
+    if state is None or stored.raft is None or stored.raft.snapshot is None:
+        return _Replay({}, GAP_STATE_LOST)
     try:
-        return facts_after_replay(stored.raft, state, own_copy)
-    except Exception:  # noqa: BLE001  # tidy: the peer meets the same damage or bug, and must be the one to handle it
-        return {}
+        return _Replay(facts_after_replay(stored.raft, state, own_copy))
+    except CorruptRecord:
+        return _Replay({}, GAP_STATE_LOST)
+    except Exception as error:  # noqa: BLE001  # tidy: if the peer meets the same bug, it must be the one to handle it
+        return _Replay({}, f"{GAP_REPLAY_FAILED}: {error!r:.200}")

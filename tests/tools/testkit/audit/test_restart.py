@@ -92,6 +92,27 @@ def test_a_replaced_peer_that_may_vote_at_its_first_start_fails_the_test(monkeyp
         Simulation(1, 60)(body)
 
 
+@pytest.mark.parametrize(
+    ("error", "gap"),
+    [
+        (TypeError("a bug"), "the audit's own replay failed: TypeError('a bug')"),
+        (StoreError("too many effects"), "the audit's own replay failed: StoreError('too many effects')"),
+    ],
+)
+def test_an_error_of_the_audits_replay_is_not_blamed_on_the_disk(monkeypatch, error, gap):
+    def fail(*_):
+        raise error
+
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
+        await cluster.kill("server-0-0")
+        await cluster.start("server-0-0")
+        return [(result.extent, result.gap) for result in world._audit.restarts]
+
+    monkeypatch.setattr(restart, "facts_after_replay", fail)
+    assert Simulation(1, 60)(body) == [("partly", gap)]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("point", ["", "snapshot.intent.done", "snapshot.flip.done"])
 def test_no_damaged_or_missing_record_raises_a_false_alarm(point):
