@@ -18,6 +18,7 @@ from shardkv.errors import flatten_exception_group
 from shardkv.tools.chaos.places import Place, SmallDisk
 from shardkv.tools.chaos.system import Member, Process, System, call_user_function
 from shardkv.tools.cluster.processes import ProcessError
+from shardkv.tools.inspect.text.formatting import pluralize
 from shardkv.tools.proxy import Proxy
 
 CLIENT_HOST = "client"
@@ -67,6 +68,10 @@ class Arena:
     """What the faults have measured, by name."""
     _hit: set[str] = field(default_factory=set, init=False)
     """The members that were killed, stopped or sent a signal in this step."""
+    _leader_searches: int = field(default=0, init=False)
+    _failed_leader_searches: list[str] = field(default_factory=list, init=False)
+    """For each time that `some_leader` found none, the last error of `System.leader` in that wait, or ""."""
+    _leader_error: str = field(default="", init=False)
 
     # --- who is there ------------------------------------------------------------------------------------------------
 
@@ -112,18 +117,39 @@ class Arena:
         members = [member for member in self.members(gid) if member.name != but and member.process.is_running()]
         try:
             found = await call_user_function(self.system.leader, members)
-        except Exception:  # noqa: BLE001  # tidy: a user's method may raise anything while members are down
+        except Exception as error:  # noqa: BLE001  # tidy: a user's method may raise anything while members are down
+            cause = flatten_exception_group(error)[0]
+            self._leader_error = f"{type(cause).__name__}: {cause}"
             return None
-        return found.name if found in members else None
+        if found in members:
+            return str(found.name)
+        if found is not None:
+            self._leader_error = f"it returned {found!r:.80}, which is none of the members that it was given"
+        return None
 
     async def some_leader(self, gid: int, limit_s: float = 5.0) -> str:
         """Return the name of the leader of group `gid`. Fall back to a random member if no leader appears within
         `limit_s`, or if the system cannot report leaders."""
-        with trio.move_on_after(limit_s if self.has_leaders else 0):
-            while (found := await self.leader(gid)) is None:
-                await trio.sleep(POLL_INTERVAL_S)
-            return found
+        if self.has_leaders:
+            self._leader_searches += 1
+            self._leader_error = ""  # an error from before, while members were down, would mislead
+            with trio.move_on_after(limit_s):
+                while (found := await self.leader(gid)) is None:
+                    await trio.sleep(POLL_INTERVAL_S)
+                return found
+            self._failed_leader_searches.append(self._leader_error)
         return self.rng.choice(self.names(gid))
+
+    def _format_missing_leaders(self) -> str:
+        """Say in one line how often `some_leader` has found no leader, and why. Return "" if it always found one."""
+        if not (failed := self._failed_leader_searches):
+            return ""
+        error = next(filter(None, reversed(failed)), "").partition("\n")[0]
+        return (
+            f"no leader was found in {len(failed)} of {pluralize(self._leader_searches, 'attempt')}, "
+            "and a fault for the leader then strikes any member; "
+            + (f"the last error of `leader`: {error}" if error else "`leader` raised no error")
+        )
 
     @property
     def has_leaders(self) -> bool:

@@ -75,6 +75,8 @@ class ChaosOutcome:
     judged: str = ""
     """What was compared at the end, in words."""
     _moments: list[Moment] = field(default_factory=list, init=False)
+    _missing_leaders: str = field(default="", init=False)
+    """The line that says how often a user's system named no leader, or ""."""
 
 
 def format_debug_hints(outcome: ChaosOutcome) -> list[str]:

@@ -60,7 +60,7 @@ def page(outcome: ChaosOutcome) -> str:
         *_summary_tables(found),
     ]
     title = f"shardkv chaos, seed {outcome.plan.seed}"
-    notes = [*outcome.findings, *format_debug_hints(outcome)]
+    notes = [*outcome.findings, *format_debug_hints(outcome), *filter(None, [outcome._missing_leaders])]
     faults = [_fault_card(interval) for interval in outcome.bands if not interval.missed]
     where = [("Look at", line) for line in format_debug_hints(outcome)]
     wrong = [

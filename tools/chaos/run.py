@@ -217,6 +217,8 @@ async def run_chaos(
             outcome.lasted_s = outcome.lasted_s or meter.now()
             this.record_finding_times(outcome.bands[-1].begun if outcome.bands else 0.0)
         outcome.findings += arena.findings
+        if plan.system is not None:
+            outcome._missing_leaders = arena._format_missing_leaders()
     if outcome.findings and outcome.verdict == PASSED:
         outcome.verdict = VIOLATION
     if outcome.verdict == PASSED:

@@ -228,6 +228,8 @@ def _print_outcome(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
     found: dict[str, Any] = {**outcome_as_json(outcome), "report": str(folder)}
     if as_json:
         print_json(found)
+        if outcome._missing_leaders:
+            click.echo(outcome._missing_leaders, err=True)
         return
     own = (
         f"{found['moves']} moves, {found['bulk_mb']:.0f} MB of large writes, {found['snapshots']} snapshots installed; "
@@ -240,6 +242,8 @@ def _print_outcome(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
     )
     for line in "\n".join([*outcome.findings, *format_debug_hints(outcome)]).splitlines():
         click.echo(f"  {line}")
+    if outcome._missing_leaders:
+        click.echo(f"  {outcome._missing_leaders}")
     for name, why in outcome.skipped.items():
         click.echo(f"  skipped: {name} {why}")
     for page in ("report.html", "history.html"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
 import subprocess
@@ -10,19 +11,23 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import trio
 from click.testing import CliRunner
 
+from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call_user_function, load_system
+from shardkv.tools.cli.chaos import _print_outcome
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, ProcessError
 from shardkv.tools.proxy import CUT
+from tests.tools.page_contents import PageContents
 
 EXAMPLES = PACKAGE_IMPORT_ROOT / "docs" / "examples" / "servers"
 
@@ -118,6 +123,50 @@ class Apart(Small):
 def test_members_that_do_not_use_the_proxy_are_told_so(tmp_path: Path) -> None:
     outcome = played(tmp_path, Apart, faults="partition-isolate", cycles=1)
     assert "no member has reached another one at its proxy_port" in outcome.skipped["partition"]
+
+
+@pytest.mark.parametrize(
+    ("answers", "words"),
+    [
+        ([OSError("down"), "the member"], ""),
+        ([None], "1 of 1 attempt, .*; `leader` raised no error"),
+        ([OSError("down"), TypeError("a\nb"), None], "1 of 1 attempt, .*; the last error of `leader`: TypeError: a"),
+        (["member-0"], "1 of 1 attempt, .*: it returned 'member-0', which is none of the members that it was given"),
+    ],
+)
+async def test_a_search_that_finds_no_leader_takes_any_member_and_is_told(autojump_clock, tmp_path, answers, words):
+    class Scripted(Small):
+        async def leader(self, members):
+            answer = script.pop(0) if len(script) > 1 else script[0]
+            if isinstance(answer, Exception):
+                raise answer
+            return members[0] if answer == "the member" else answer
+
+    script, system = list(answers), Scripted()
+    system.members = [Member("member-0", tmp_path, SimpleNamespace(is_running=lambda: True), [1], [1])]
+    arena = Arena(system, tmp_path, None, Random(0), {})
+    assert await arena.some_leader(0) == "member-0"
+    assert re.fullmatch(words and f"no leader was found in {words}", arena._format_missing_leaders())
+
+
+class BrokenLeader(Small):
+    def leader(self, members: Sequence[Member]) -> Member:
+        raise AttributeError("is_the_boss")
+
+
+@pytest.mark.medium
+@pytest.mark.process
+def test_a_run_with_a_broken_leader_method_passes_and_says_that_it_found_none(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(Arena.some_leader, "__defaults__", (0.5,))
+    outcome = played(tmp_path, BrokenLeader, faults="kill-leader", cycles=1, clients=1)
+    assert (outcome.verdict, outcome.tally.faults, outcome.skipped) == (PASSED, {"kill-leader": 1}, {})
+    said = "no leader was found in 1 of 1 attempt"
+    assert said in PageContents((tmp_path / "report.html").read_text()).words
+    _print_outcome(outcome, tmp_path, as_json=False)
+    assert said in capsys.readouterr().out
+    _print_outcome(outcome, tmp_path, as_json=True)
+    printed = capsys.readouterr()
+    assert json.loads(printed.out)["verdict"] == PASSED and said in printed.err
 
 
 ASKS = """
