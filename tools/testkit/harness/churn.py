@@ -132,8 +132,11 @@ class _Churn:
         with trio.move_on_after(EPISODE_TIMEOUT_S):
             try:
                 yield
-            except ExceptionGroup as errors:
-                raise flatten_exception_group(errors)[0] from None
+            except (ClusterError, ExceptionGroup) as errors:
+                error = flatten_exception_group(errors)[0]
+                if isinstance(error, ClusterError):
+                    await self.group.poll()  # a fork since the last poll would be the cause
+                raise error from error.__cause__
             self._cluster._check_audit()  # now, so that the report's last events are those that led to it
             return
         peers = [f"{peer}: {progress}" for peer, progress in self.group.progress.items()]

@@ -77,11 +77,19 @@ class ChurnedGroup:
         """The number of crash points that were set, whether or not they were reached."""
         self._started_last = ""
 
+    async def poll(self) -> None:
+        """Renew `progress`. Raise `AssertionError` if a peer has seen a fork, which makes later steps fail obscurely."""
+        __tracebackhide__ = True
+        await trio.sleep(STATUS_CACHE_S)  # first, or a peer might repeat a status from before the call
+        self.progress = await self._cluster._progress(self._cluster._running(self._gid))
+        for peer, progress in self.progress.items():
+            if progress.fork:
+                raise AssertionError(f"{peer} has seen a fork: {progress.fork}")
+
     async def leader(self) -> str:
         """Wait for a leader that a majority follows."""
         while True:
-            await trio.sleep(STATUS_CACHE_S)  # first, or a peer might repeat a status from before the call
-            self.progress = await self._cluster._progress(self._cluster._running(self._gid))
+            await self.poll()
             if leader := leader_with_quorum(self.progress, self._cluster._reaches):
                 return leader
 

@@ -23,7 +23,7 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError
 from shardkv.peer.members import find_members
 from shardkv.peer.settings import PeerSettings
-from shardkv.peer.status import PeerStatus
+from shardkv.peer.status import WRITES_LOST_HEALTH_PREFIX, PeerStatus
 from shardkv.places import MANIFEST_FILE, PEER_NAME_PREFIX, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient
@@ -523,4 +523,5 @@ def _parse_progress(status: PeerStatus) -> PeerProgress:
         no_space,
         status["applied"][1],
         status["snapshots"],
+        status["health"] if status["health"].startswith(WRITES_LOST_HEALTH_PREFIX) else "",
     )

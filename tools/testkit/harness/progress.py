@@ -29,6 +29,8 @@ class PeerProgress(NamedTuple):
     applied: int = 0
     installed: int = 0
     """How many snapshots the peer has installed since it started."""
+    fork: str = ""
+    """What a real peer says if it has seen its group contradict its own history. A simulation ends at that moment."""
 
     def __str__(self) -> str:
         role = f"recovering {self.role}" if self.recovering else self.role

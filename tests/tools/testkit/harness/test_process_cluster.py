@@ -10,9 +10,11 @@ import pytest
 import trio
 
 from shardkv import Refused, ShardConfig
+from shardkv.peer.disk import record_log_fork
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessCluster, ProcessGroup
 from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.testkit.harness.churn import _Churn
 from tests.support.machines import Bank
 
 pytestmark = pytest.mark.process
@@ -44,6 +46,22 @@ async def test_a_churn_of_a_kvsrv_is_refused_before_it_does_anything(tmp_path: P
         with pytest.raises(ClusterError, match="group 0 is a kvsrv"):
             await cluster.churn(0)
         assert not cluster._faults.lines
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("times_out", [False, True])
+async def test_a_churn_ends_when_a_peer_has_seen_a_fork(tmp_path: Path, monkeypatch, times_out: bool) -> None:
+    async def episode(leader: str) -> None:
+        await cluster.kill(leader)
+        record_log_fork(tmp_path / leader, "two leaders")
+        await cluster.start(leader)
+        if times_out:
+            raise ClusterError("a peer was not removed in 60 s")
+
+    monkeypatch.setattr(_Churn, "_episodes", lambda _: [("a fork", episode)])
+    async with ProcessCluster(tmp_path, cuts=True, ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        with pytest.raises(AssertionError, match=r"server-1-0 has seen a fork: writes may be lost: .*two leaders"):
+            await cluster.churn(1)
 
 
 @pytest.mark.medium
