@@ -54,3 +54,5 @@ class NodeLimits:
     snapshot_reserve_bytes: int = 64 << 20
     """The space that must stay free, in the map and on the disk, while a snapshot is sent or received. The receiver of
     a small snapshot demands less."""
+    snapshot_chunks: int = 1
+    """A snapshot that would have fewer chunks is cut into about this many. Only tests raise it."""

@@ -80,9 +80,9 @@ CHUNK_BYTES = 256 << 10
 
 class SnapshotReader:
     """A reader of the state in chunks. `txn` is an open read transaction on state/, which the caller closes.
-    `incarnation` is this peer's."""
+    `incarnation` is this peer's. For `chunks`, see `NodeLimits.snapshot_chunks`."""
 
-    def __init__(self, txn: NumberedReadTxn, tables: Sequence[str], incarnation: int) -> None:
+    def __init__(self, txn: NumberedReadTxn, tables: Sequence[str], incarnation: int, chunks: int = 1) -> None:
         self.tables = tables
         self.at, self.membership, self.state_hash = read_applied(txn)
         self.time_ms = read_last_applied_time(txn)
@@ -90,6 +90,17 @@ class SnapshotReader:
         self.name: SnapshotId = (int.from_bytes(content.digest(), "big") >> 1, self.at)
         slot = read_live_slot(txn)
         self._view = SlotReadTxn(txn, {t: f"{t}@{slot}" for t in tables})
+        self._chunk_bytes = CHUNK_BYTES if chunks == 1 else self._chunk_bytes_for(chunks)
+
+    def _chunk_bytes_for(self, chunks: int) -> int:
+        """Return the size that cuts the state into about this many chunks, but at most `CHUNK_BYTES`."""
+        size = 0  # not `Engine.size_bytes`, whose whole pages are several times the rows of a small state
+        for table in self.tables:
+            for key, payload in self._view.scan(table):
+                size += len(key) + len(payload)
+                if size >= chunks * CHUNK_BYTES:
+                    return CHUNK_BYTES
+        return size // chunks + 1
 
     def chunk(self, after: bytes = b"") -> tuple[bytes, bytes | None]:
         """Return the chunk after the row `after`, and the `after` of the next chunk; None if this is the last one.
@@ -100,7 +111,7 @@ class SnapshotReader:
         for number, table in enumerate(self.tables[table_at:], table_at):
             name, row_head = bytes([number]), encode_head(4, 3) + dumps(table)
             for key, payload in self._view.scan(table, start):
-                if size >= CHUNK_BYTES:
+                if size >= self._chunk_bytes:
                     return self._pack_chunk(rows), b"".join(end)
                 # `dumps` would take three times as long.
                 rows.append(
@@ -587,7 +598,7 @@ class SnapshotSender:
         try:
             await node.maintenance.wait_until_flushed()
             with node.rsm.writer.engine.read() as txn:
-                reader = SnapshotReader(txn, node.rsm.machine.tables, node.incarnation)
+                reader = SnapshotReader(txn, node.rsm.machine.tables, node.incarnation, node.limits.snapshot_chunks)
                 self._name = reader.name
                 self.pin = reader.at.index
                 node.core.snapshot_began(peer, reader.at.index)

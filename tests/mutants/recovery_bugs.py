@@ -3,7 +3,7 @@
 from tests.mutants.planting import Edit, Mutant
 
 CORE, RSM = "shardkv.raftlog.state", "shardkv.raftlog.rsm"
-CONTROLLER = "shardkv.ctrler.controller"
+CONTROLLER, SNAPSHOT = "shardkv.ctrler.controller", "shardkv.raftlog.snapshot"
 
 RESTART_BUGS = [
     Mutant(
@@ -84,6 +84,11 @@ LIFE_BUGS = [
                 "self.slot = read_live_slot(txn) if hasattr(self, 'slot') else 0",
             ),
         ),
+    ),
+    Mutant(
+        "chunk-repeats",
+        "a chunk of a snapshot begins with the last row of the chunk before it",
+        (Edit(SNAPSHOT, r'after[1:] + b"\0")', "after[1:])"),),
     ),
     Mutant(
         "members",

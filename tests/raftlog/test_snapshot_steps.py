@@ -257,6 +257,18 @@ async def reply(peer, chunk, wanted, key=None, sender=1, **fields):
     return [[int(row[1]) for row in unpack_chunk(one.data, Rows.tables)[2]] for one in peer.sent(SnapshotChunk)]
 
 
+@pytest.mark.parametrize(("most_bytes", "rows_each"), [(256 << 10, 4), (16, 2)])
+async def test_a_small_state_can_be_cut_into_three_chunks_but_none_grows(
+    autojump_clock, monkeypatch, most_bytes, rows_each
+):
+    monkeypatch.setattr(snapshot, "CHUNK_BYTES", most_bytes)
+    peer = await LoneNode(snapshot_chunks=3).leading()
+    await peer.write(*commands(11))
+    await ask(peer)
+    (first,) = peer.sent(SnapshotChunk)
+    assert len(unpack_chunk(first.data, Rows.tables)[2]) == rows_each and not first.last
+
+
 def is_sending(peer):
     return peer.node.snapshot_pin is not None
 

@@ -35,6 +35,8 @@ DISK_ERROR_EVENT = "disk_error"
 FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S = 0.08
 """The extra time that each flush takes under `DiskFaults.has_long_log`. Only with slow flushes can a compaction
 overtake the flush that it should have waited for."""
+CHUNKS_OF_A_SPLIT_SNAPSHOT = 3
+"""A first, a middle and a last chunk. More would reach no other code, and each costs a round trip."""
 _READ_CHUNK_BYTES = 1 << 14
 
 
@@ -65,16 +67,20 @@ class DiskFaults(NamedTuple):
     """What is wrong with the disk of one peer. Each commit takes `delay_s` longer.
 
     With `has_long_log`, the peer behaves as if its log were over its size limit: it compacts the log after each flush,
-    and each flush takes `FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S` longer.
+    and each flush takes `FLUSH_DELAY_UNDER_LONG_LOG_FAULT_S` longer. With `splits_snapshots`, it sends even a small
+    state in `CHUNKS_OF_A_SPLIT_SNAPSHOT` chunks.
     """
 
     delay_s: float = 0.0
     is_full: bool = False
     fails: bool = False
     has_long_log: bool = False
+    splits_snapshots: bool = False
 
     def limits(self, usual: NodeLimits) -> NodeLimits:
-        """Return the node's `usual` limits, lowered to force compactions if `has_long_log` is set."""
+        """Return the node's `usual` limits, as `has_long_log` and `splits_snapshots` change them."""
+        if self.splits_snapshots:
+            usual = replace(usual, snapshot_chunks=CHUNKS_OF_A_SPLIT_SNAPSHOT)
         return replace(usual, log_bytes=1, keep_bytes=1) if self.has_long_log else usual
 
     def flush_delay_s(self) -> float:

@@ -79,6 +79,24 @@ async def test_long_logs_are_compacted_by_size_and_a_peer_that_was_down_needs_no
         assert not group.progress[follower].installed and not cluster._active_faults()
 
 
+async def test_a_small_snapshot_has_several_chunks_only_while_a_churn_runs(shardkv_both, monkeypatch):
+    async def install_a_snapshot(cluster, gid, seed):
+        """Return whether the leader has sent a second chunk. The receiver crashes if it stores one."""
+        assert not cluster._active_faults()
+        group = ChurnedGroup(cluster, gid, Random(seed))
+        await group.kill(follower := group.follower(await group.wait_until_healthy()))
+        await cluster.snapshot(gid)
+        await group.crash_during(group.wait_until_healthy, follower, "snapshot.stage.done", 2)
+        await group.wait_until_healthy()
+        return bool(group.crashes)
+
+    monkeypatch.setattr("shardkv.tools.testkit.harness.cluster.churn", install_a_snapshot)
+    async with shardkv_both(groups=1, replicas=1, shards=1) as cluster:
+        with trio.fail_after(60):
+            assert await cluster.churn(0)
+            assert not await install_a_snapshot(cluster, 0, 0)
+
+
 def test_a_step_waits_briefly_for_a_late_crash_point_but_not_forever(shardkv_sim):
     async def append_later(group, leader):
         await trio.sleep(CRASH_POINT_GRACE_S / 2)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from difflib import get_close_matches
 from functools import partial
 from math import inf
@@ -72,6 +72,9 @@ class Cluster(ABC):
         self._faults = FaultLog()
         self._cuts = NetworkFaults()
         self._disk_faults: dict[str, DiskFaults] = {}
+        self._splitting: Sequence[str] = ()
+        """The peers that send even a small snapshot in several chunks. That is not among `_disk_faults`, because some
+        checks ask for less while a fault is active."""
         self._failing: dict[str, Callable[[], bool]] = {}
         """For each peer with an active `disk_error`, a function that tells whether one of its commits has failed
         yet."""
@@ -179,11 +182,28 @@ class Cluster(ABC):
         self._cut(self._cuts)  # real peers that cannot be cut off refuse now, and not in the middle
         self._churns = True
         try:
-            with self._pausing_moves():  # another request would finish a change that a new leader has forgotten
+            # Another request would finish a change that a new leader has forgotten.
+            with self._pausing_moves(), self._splitting_snapshots(gid):
                 async with self._keeping_connections():
                     return await churn(self, gid, self._seed if seed is None else seed)
         finally:
             self._churns = False
+
+    @contextmanager
+    def _splitting_snapshots(self, gid: int) -> Iterator[None]:
+        self._splitting = list(self.addresses(gid))
+        self._put_disk_faults(self._disk_faults)
+        try:
+            yield
+        finally:
+            self._splitting = ()
+            with suppress(WrongCall):  # a churn in a background task may be cancelled after its cluster's end
+                self._put_disk_faults(self._disk_faults)
+
+    def _with_split_snapshots(self, faults: dict[str, DiskFaults]) -> dict[str, DiskFaults]:
+        """Return what the peers must obey, given the test's own `faults` of their disks."""
+        split = {name: faults.get(name, DiskFaults())._replace(splits_snapshots=True) for name in self._splitting}
+        return faults | split
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 

@@ -338,7 +338,7 @@ class ProcessCluster(Cluster):
     def _write_fault_file(self, cuts: NetworkFaults, disks: dict[str, DiskFaults], silent: Sequence[str] = ()) -> None:
         if self._cut_file is None:
             raise WrongCall("these peers were not started for cuts: use shardkv_cluster(cuts=True) or shardkv_both")
-        self._cut_file.write(cuts, disks, self.addresses(), silent)
+        self._cut_file.write(cuts, self._with_split_snapshots(disks), self.addresses(), silent)
         self._cuts, self._disk_faults = cuts, disks
 
     def _watch_disk_error(self, name: str) -> Callable[[], bool]:

@@ -186,9 +186,10 @@ class SimClusterFaultsBase(Cluster):
         self._cuts = cuts
 
     def _put_disk_faults(self, faults: dict[str, DiskFaults]) -> None:
+        disks = self._with_split_snapshots(faults)
         for group in self._raft_groups():
             before = group._disk_faults
-            group._disk_faults = {peer: faults[name] for peer, name in group.names.items() if name in faults}
+            group._disk_faults = {peer: disks[name] for peer, name in group.names.items() if name in disks}
             for peer in group.peers:
                 if before.get(peer) != group._disk_faults.get(peer):
                     group._apply_disk_faults(peer)

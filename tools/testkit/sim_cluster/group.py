@@ -325,7 +325,8 @@ class SimGroup:
         for writer, delay_s in (alive.log, faults.delay_s), (alive.state, faults.flush_delay_s()):
             writer.conditions = replace(disk, stall=1.0, stall_s=(delay_s, delay_s)) if delay_s else disk
         # Other limits are those of `inject_faults`, which restores them by itself.
-        if alive.node.limits in (self._limits, DiskFaults(has_long_log=True).limits(self._limits)):
+        limits = replace(alive.node.limits, snapshot_chunks=self._limits.snapshot_chunks)
+        if limits in (self._limits, DiskFaults(has_long_log=True).limits(self._limits)):
             alive.node.limits = faults.limits(self._limits)
         alive.node.no_space = faults.is_full
         if alive.replica is not None:
