@@ -4,6 +4,7 @@ and the archive of b7a370e also has README.md and two pages."""
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shlex
@@ -103,22 +104,51 @@ SCRIPTS = ("chaos.py", "count_exactly.py", "count_runs.py", "notes.py")
 LIFE = "docs/examples/recovery/test_life.py"
 
 
+RUN_FROM_THE_DOCS = ("bank", "controllers", "counter", "invoices", "library")
+"""The projects whose present version `test_pytest_plugin.py`, `test_real_and_sim.py` and `test_library_example.py` run."""
+
+
+def is_part_of(old: str, new: str) -> bool:
+    """Whether a Python file has only gained tests and changed its docstring."""
+    before, now = (
+        [*map(ast.unparse, tree.body[bool(ast.get_docstring(tree)) :])] for tree in map(ast.parse, (old, new))
+    )
+    return before == [one for one in now if one in before or not re.search(r"(?m)^(async )?def test_", one)]
+
+
+def is_run_from_the_docs(release: str, name: str) -> bool:
+    """Whether the tests of the docs already run all that this version of a project has."""
+    for file, old in example(release, name).items():
+        path = PACKAGE_IMPORT_ROOT / "docs/examples" / name / file
+        new = path.read_text(encoding="utf-8") if path.exists() else ""
+        if old != new and not (file.startswith("test_") and is_part_of(old, new)):
+            return False
+    return name in RUN_FROM_THE_DOCS
+
+
 def projects() -> list[tuple[str, str]]:
-    """Each version of each project, with the last release that has it. A new script makes no new version.
-    The slow `controllers` and `library` are left out while the docs have the same version, which `test_real_and_sim.py`
-    and `test_library_example.py` run."""
+    """Each version of each project, with the last release that has it, unless the tests of the docs run it. A new script
+    makes no new version."""
     versions = {
         str({file: text for file, text in example(release, name).items() if file not in SCRIPTS}): (release, name)
         for release in LATER
         for name in PROJECTS
     }
-    for name in ("controllers", "library"):
-        current = {
-            file.name: file.read_text(encoding="utf-8")
-            for file in sorted(PACKAGE_IMPORT_ROOT.glob(f"docs/examples/{name}/*.py"))
-        }
-        versions.pop(str(current), None)
-    return [(release, name) for release, name in versions.values() if example(release, name)]
+    return [version for version in versions.values() if example(*version) and not is_run_from_the_docs(*version)]
+
+
+@pytest.mark.parametrize(
+    ("new", "is_same"),
+    [
+        ('"Other words."\nN = 1\n@mark\nasync def test_b(): pass\ndef test_a(): assert N', True),
+        ("N = 2\ndef test_a(): assert N", False),
+        ("N = 1\nN = 2\ndef test_a(): assert N", False),
+        ("N = 1\ndef test_a(): pass", False),
+        ("N = 1", False),
+    ],
+)
+def test_an_old_example_is_left_to_the_docs_only_if_they_have_just_added_tests(new: str, is_same: bool) -> None:
+    assert is_part_of('"Words."\nN = 1\ndef test_a(): assert N', new) == is_same
 
 
 @pytest.mark.process
