@@ -127,15 +127,21 @@ class Arena:
             self._leader_error = f"it returned {found!r:.80}, which is none of the members that it was given"
         return None
 
+    async def wait_for_leader(self, gid: int, limit_s: float = 5.0) -> str | None:
+        """Return the name of the leader of group `gid`, or None if none appears within `limit_s`."""
+        with trio.move_on_after(limit_s if self.has_leaders else 0):
+            while (found := await self.leader(gid)) is None:
+                await trio.sleep(POLL_INTERVAL_S)
+            return found
+        return None
+
     async def some_leader(self, gid: int, limit_s: float = 5.0) -> str:
         """Return the name of the leader of group `gid`. Fall back to a random member if no leader appears within
         `limit_s`, or if the system cannot report leaders."""
         if self.has_leaders:
             self._leader_searches += 1
             self._leader_error = ""  # an error from before, while members were down, would mislead
-            with trio.move_on_after(limit_s):
-                while (found := await self.leader(gid)) is None:
-                    await trio.sleep(POLL_INTERVAL_S)
+            if (found := await self.wait_for_leader(gid, limit_s)) is not None:
                 return found
             self._failed_leader_searches.append(self._leader_error)
         return self.rng.choice(self.names(gid))
@@ -148,7 +154,7 @@ class Arena:
         return (
             f"no leader was found in {len(failed)} of {pluralize(self._leader_searches, 'attempt')}, "
             "and a fault for the leader then strikes any member; "
-            + (f"the last error of `leader`: {error}" if error else "`leader` raised no error")
+            + (f"the last error of `leader`: {error}" if error else "`leader` returned None, or took too long")
         )
 
     @property

@@ -370,7 +370,7 @@ async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
         except ProcessError as error:
             raise FaultSkipped(str(error)) from error  # it had already exited; `converge` deals with that
         await arena.start([name])
-        await arena.some_leader(gid)
+        await arena.wait_for_leader(gid)
     yield f"group {gid}"
 
 

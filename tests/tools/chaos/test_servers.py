@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -20,6 +21,7 @@ from click.testing import CliRunner
 
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, ChaosPlan
+from shardkv.tools.chaos.process_faults import rolling_restart
 from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call_user_function, load_system
@@ -129,7 +131,7 @@ def test_members_that_do_not_use_the_proxy_are_told_so(tmp_path: Path) -> None:
     ("answers", "words"),
     [
         ([OSError("down"), "the member"], ""),
-        ([None], "1 of 1 attempt, .*; `leader` raised no error"),
+        ([None], "1 of 1 attempt, .*; `leader` returned None, or took too long"),
         ([OSError("down"), TypeError("a\nb"), None], "1 of 1 attempt, .*; the last error of `leader`: TypeError: a"),
         (["member-0"], "1 of 1 attempt, .*: it returned 'member-0', which is none of the members that it was given"),
     ],
@@ -147,6 +149,16 @@ async def test_a_search_that_finds_no_leader_takes_any_member_and_is_told(autoju
     arena = Arena(system, tmp_path, None, Random(0), {})
     assert await arena.some_leader(0) == "member-0"
     assert re.fullmatch(words and f"no leader was found in {words}", arena._format_missing_leaders())
+
+
+async def test_a_rolling_restart_aims_at_no_leader_and_so_misses_none(autojump_clock, tmp_path):
+    system = BrokenLeader()
+    system.members = [Member("member-0", tmp_path, SimpleNamespace(is_running=lambda: False), [1], [1])]
+    arena = Arena(system, tmp_path, None, Random(0), {})
+    arena.stop = arena.start = AsyncMock()
+    arena.leader = AsyncMock(return_value=None)
+    async with rolling_restart(arena, Random(0)):
+        assert arena.leader.await_count > 1 and arena._format_missing_leaders() == ""
 
 
 class BrokenLeader(Small):
