@@ -173,7 +173,8 @@ class Commands:
 IMPOSSIBLE = ("ERR value is not an integer or out of range", "ERR increment or decrement would overflow")
 COUNTERS = ("INCR", "DECR", "INCRBY", "DECRBY")
 UNNOTICED = ("EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT", "PERSIST", "GETEX")
-STATE = [[name, key] for key in KEYS for name in ("GET", "PEXPIRETIME")]
+STATE = [[name, key] for name in ("GET", "PEXPIRETIME") for key in KEYS]
+"""Commands of one kind stand together, because our port then needs only one request to its group for them."""
 
 
 def same(words: list[str], ours: Any, theirs: Any) -> bool:
