@@ -173,7 +173,6 @@ async def test_adding_a_voter_again_warns_if_it_is_dead(
 
 
 @pytest.mark.slow
-@pytest.mark.real_starts
 def test_the_commands_can_be_killed_and_run_again(cluster: LocalCluster, shell: Shell) -> None:
     """Each is killed when one of its steps shows: the commit, the new directory, the new manifest."""
     shell.run("shardkv up --detach --ctrl-peers 1 --groups 1 --replicas 1")
