@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 from urllib.error import URLError
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, Request, build_opener
@@ -19,6 +20,8 @@ import shardkv
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
 from tests.reference.pages import code, section
+from tests.support import waiting
+from tests.support.cluster_files import run_command
 from tests.support.pages import Shell, code_blocks, typed_commands
 
 pytestmark = [pytest.mark.process, pytest.mark.system]
@@ -74,7 +77,13 @@ class Three(Shell):
         self.peers.pop(name).communicate(timeout=60)
 
     def until_well(self):
-        self.run("until shardkv status --dir three; do sleep 0.2; done")
+        waiting.until(lambda: run_command("status", "--dir", self.folder / "three").exit_code == 0)
+
+
+def status_with(shell, token, code=0):
+    """Ask the controller of the cluster in `three`, with nothing but this token."""
+    with patch.dict(shell.environment, SHARDKV_TOKEN=token):
+        return shell.run(f"shardkv status --connect {need_manifest(shell.folder / 'three').controllers[0]}", code)
 
 
 @needs("openssl")
@@ -84,7 +93,7 @@ def test_the_secret_and_the_token_are_changed_under_load(tmp_path, options):
     with Three(tmp_path, options) as cluster:
         cluster.begin()
         old = [(three / name).read_text().strip() for name in ("cluster.secret", "admin.token")]
-        token = cluster.run("shardkv token add shop --dir three 2>/dev/null").strip()
+        token = run_command("token", "add", "shop", "--dir", three).stdout.strip()
         done, outcomes = threading.Event(), []
 
         def load():
@@ -108,10 +117,9 @@ def test_the_secret_and_the_token_are_changed_under_load(tmp_path, options):
             done.set()
             thread.join()
         assert len(outcomes) > 3 and outcomes == list(range(1, len(outcomes) + 1))
-        ask = f"shardkv status --connect {need_manifest(three).controllers[0]}"
         for former in old:
-            assert "does not know the token" in cluster.run(f"SHARDKV_TOKEN={former} {ask}", 3)
-        cluster.run(f'SHARDKV_TOKEN="$(cat three/cluster.secret)" {ask}')
+            assert "does not know the token" in status_with(cluster, former, 3)
+        status_with(cluster, (three / "cluster.secret").read_text().strip())
         for file in (three / "admin.token", three / "cluster.secret", *three.glob("server-*.toml")):
             assert file.stat().st_mode & 0o777 == 0o600 and ("tls:" in file.read_text()) == bool(options)
 
@@ -121,13 +129,13 @@ def test_they_are_changed_in_a_cluster_of_up(tmp_path):
     text, shell = section("certificates.md", SECRETS), Shell(tmp_path)
     shell.environment["SHARDKV_DIR"] = "three"
     try:
-        shell.run("shardkv up --detach --ctrl-peers 1 --groups 1 --replicas 1 && shardkv put key 1 && shardkv down")
+        for line in ("up --detach --ctrl-peers 1 --groups 1 --replicas 1", "put key 1", "down"):
+            shell.run(f"shardkv {line}")
         old = [(tmp_path / "three" / name).read_text().strip() for name in ("cluster.secret", "admin.token")]
         for line in (*typed_commands(text), move_command(text), "shardkv up --detach", "shardkv get key"):
             shell.run(line)
         for former in old:
-            ask = f"shardkv status --connect {need_manifest(tmp_path / 'three').controllers[0]}"
-            assert "does not know the token" in shell.run(f"SHARDKV_TOKEN={former} {ask}", 3)
+            assert "does not know the token" in status_with(shell, former, 3)
     finally:
         shell.end()
 
@@ -139,9 +147,12 @@ def test_peers_live_within_their_limits_and_a_paused_one_does_not_count(tmp_path
         return {row["name"]: row for row in map(json.loads, shell.run("shardkv status --json", code).splitlines())}
 
     try:
-        shell.run(f"{up} && shardkv peer stop server-1-1")
+        shell.run(up)
+        shell.run("shardkv peer stop server-1-1")
         shell.run("sed -i '1a map_bytes = 268435456' shardkv-data/server-1-1.toml")
-        shell.run(f"{up} && shardkv put key 1 && until shardkv status; do sleep 0.2; done")
+        shell.run(up)
+        shell.run("shardkv put key 1")
+        waiting.until(lambda: run_command("status", "--dir", tmp_path / "shardkv-data").exit_code == 0)
         rows = status(0)
         assert 200 << 20 < rows["server-1-1"]["free_bytes"] < 256 << 20 < rows["server-1-0"]["free_bytes"] < 700 << 20
         assert "it takes 48 clients instead of 896" in (tmp_path / "shardkv-data/logs/server-1-0.jsonl").read_text()
