@@ -237,8 +237,11 @@ def test_what_a_workload_raises_is_a_violation(tmp_path: Path) -> None:
 @pytest.mark.process
 @pytest.mark.system
 def test_a_peer_that_cannot_come_back_is_told_as_no_convergence(tmp_path: Path) -> None:
+    """It loses its log while it is down. A running peer would rescue its open files, and come back."""
+
     def watch(meter: Meter, arena: Arena) -> None:
-        (tmp_path / "cluster" / "server-1-0" / "log").rename(tmp_path / "lost")
+        loses_its_log = LOSES_ITS_STATE.replace("/state", "/log")
+        as_shardkv_system(arena).cluster.process("server-1-0").program = ("-c", loses_its_log)
 
     outcome = played(tmp_path, watch=watch, faults="kill-all", minutes=1.0)
     assert outcome.verdict == NO_CONVERGENCE
