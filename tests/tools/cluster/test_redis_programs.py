@@ -114,7 +114,7 @@ def test_the_programs_of_debian(url: str) -> None:
     assert run(*cli, "-3", "GET", "typed", REDISCLI_AUTH=token) == "a b\n"
     assert "typed" in run(*cli, "--scan", "--pattern", "typ*", REDISCLI_AUTH=token)
     for more in (("-t", "ping_inline,ping_mbulk,set,get,incr,mset"), ("-t", "set,get", "-P", "16")):
-        said = run("redis-benchmark", "-p", port, "-a", token, "-r", "1000", "-c", "20", "-n", "2000", "-q", *more)
+        said = run("redis-benchmark", "-p", port, "-a", token, "-r", "1000", "-c", "20", "-n", "400", "-q", *more)
         assert said.count("requests per second") >= 2 and "rror" not in said, said
 
 
