@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -26,8 +27,14 @@ from shardkv.tools.cluster.remote.peer_calls import open_rpc_client
 from shardkv.wire.protocol import Method
 
 
+def light(workload: Workload) -> Workload:
+    """A busy machine may need seconds for one operation. At full speed, an idle one would use all its cores so long."""
+    return replace(workload, keys_max=100, rate_per_s=20.0)
+
+
 def tiny(*points: LoadPoint) -> Plan:
-    return Plan(points, rounds=1, warm_up_s=0.1, measure_s=2.0)
+    lighter = tuple(replace(point, workload=light(point.workload)) for point in points)
+    return Plan(lighter, rounds=1, warm_up_s=0.1, measure_s=2.0)
 
 
 def check(report: Report) -> None:
@@ -105,7 +112,7 @@ async def test_redis_is_measured_beside_ours_where_it_can_do_the_same(tmp_path: 
 @pytest.mark.process
 @pytest.mark.system
 async def test_a_load_follows_a_leader_that_hands_over(tmp_path: Path) -> None:
-    load = Workload("50/50", 16, 16)
+    load = Workload("50/50", 16, 16, keys_max=100)
     async with our_system(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=3), "shardkv") as system:
         await system.fill(load)
         leader = await system.cluster.leader(1)
