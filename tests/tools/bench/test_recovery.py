@@ -31,8 +31,6 @@ from shardkv.tools.bench.recovery import (
 )
 from shardkv.tools.cli.main import cli
 
-pytestmark = pytest.mark.real_starts
-
 TINY = Plan(
     keys=(50, 100),
     replicas=(1,),

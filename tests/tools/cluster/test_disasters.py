@@ -36,11 +36,9 @@ async def cli(cluster, *words, code=0, typed=b"", program=("-m", "shardkv")):
 async def during_the_question(cluster, meanwhile, *words, code):
     """Answer yes after `meanwhile(process)`. Returns what the command says then."""
     environment = {**child_environment(), "SHARDKV_DIR": str(cluster.folder)}
-    program = "import runpy, signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
-    program += "runpy.run_module('shardkv', {}, '__main__')"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     run = partial(
-        trio.run_process, [sys.executable, "-c", program, *map(str, words)], env=environment, check=False, **pipes
+        trio.run_process, [sys.executable, "-m", "shardkv", *map(str, words)], env=environment, check=False, **pipes
     )
     async with trio.open_nursery() as nursery:
         process, said = await nursery.start(run), b""
