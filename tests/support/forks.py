@@ -14,6 +14,7 @@ Mark a test whose subject is the start, the command line or the process itself. 
   starts everything so.
 * All forks have the same hash seed. To compare runs with different ones, set PYTHONHASHSEED, which makes the start
   real.
+* At `sys.exit`, it joins its threads and calls its `atexit` functions, but does not finalize the objects that remain.
 * Its `cmdline` and `environ` in /proc are those of the preloaded process.
 """
 

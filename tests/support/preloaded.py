@@ -11,6 +11,7 @@ exit code and its CPU time therefore need no forwarding.
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import gc
 import io
@@ -20,6 +21,7 @@ import runpy
 import signal
 import socket
 import sys
+import threading
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -106,8 +108,19 @@ def run(request: ForkRequest) -> None:
         runpy.run_module(request.program, run_name="__main__", alter_sys=True)
 
 
+def end_without_teardown(code: int) -> None:
+    """End as Python does, but without clearing the modules, which would copy most pages that the forks share."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    with suppress(OSError, ValueError, AttributeError):  # a stream is broken, closed or None
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(code)
+    sys.exit(code)  # Python's own end deals with that stream
+
+
 def main() -> None:
-    """Load the modules and serve. Each fork runs its program, and then ends as Python usually does."""
+    """Load the modules and serve. Each fork runs its program."""
     gc.disable()  # loading makes hardly any garbage
     for module in MODULES:
         import_module(module)
@@ -134,7 +147,12 @@ def main() -> None:
                 os.dup2(os.open(os.devnull, os.O_RDWR), number)
             close_all_but([0, 1, 2, theirs.fileno()])
             request = serve(theirs)
-    run(request)
+    try:
+        run(request)
+    except SystemExit as end:
+        if isinstance(end.code, int):
+            end_without_teardown(end.code)
+        raise
 
 
 if __name__ == "__main__":
