@@ -60,7 +60,7 @@ def cases():
 
 @pytest.mark.pure
 @pytest.mark.parametrize(("bug", "half"), list(cases()))
-def test_a_few_restarts_under_a_workload_find_the_bug(bug, half):
+def test_a_few_restarts_under_a_workload_find_the_bug(bug, half, tmp_path):
     words = {
         "vote": "vote: the disk had peer",
         "commit": "commit index: the disk had",
@@ -68,7 +68,12 @@ def test_a_few_restarts_under_a_workload_find_the_bug(bug, half):
         "skip": "state after the replay: the disk had",
         "resume": "a change of the configuration has not ended",
     }
-    assert words[bug.name] in failure_with(bug, EXAMPLES / "test_restarts.py", half)
+    source = (EXAMPLES / "test_restarts.py").read_text()
+    if (bug.name, half) == ("resume", "sim"):
+        # The clients stay busy until the limit. Correct peers pass within this shorter one too.
+        source = source.replace("limit_s=15", "limit_s=3")
+    (test := tmp_path / "test_restarts.py").write_text(source)
+    assert words[bug.name] in failure_with(bug, test, half)
 
 
 @pytest.mark.pure
