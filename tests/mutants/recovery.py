@@ -56,8 +56,10 @@ def failure_with(bug: Mutant, test: Path, half: str, *options: str) -> str:
         planter = f"from tests.mutants.planting import Edit, Mutant, plant\nplant({bug!r})\n"
         planter += f"open({folder!r} + '/planted', 'w').close()\n"  # Python only warns if this file fails
         Path(folder, "sitecustomize.py").write_text(planter)
+        Path(folder, "hypothesis.py").write_text("raise ImportError")  # or pytest-trio loads it, which is slow
         Path(folder, "test_example.py").write_text(_source_of(test), encoding="utf-8")
         command = [sys.executable, "-m", "pytest", "-x", "--tb=short", "--junit-xml=result.xml", "--basetemp=tmp"]
+        command += ["-p", "no:hypothesispytest", "-p", "no:shardkv-failure-pages"]  # a page would go with the folder
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join([folder, str(ROOT)]), "PYTEST_ADDOPTS": ""}
         environment.pop("PYTEST_DISABLE_PLUGIN_AUTOLOAD", None)
         done = subprocess.run(

@@ -26,10 +26,11 @@ def run(tmp_path, monkeypatch, half):
     def planted(bug, tests):
         (tmp_path / "site").mkdir()
         (tmp_path / "site/sitecustomize.py").write_text(bug)
+        (tmp_path / "site/hypothesis.py").write_text("raise ImportError")  # or pytest-trio loads it, which is slow
         monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"), prepend=os.pathsep)
-        return run_test_file(
-            tmp_path, f"import os, pytest, signal, trio\nONE = {ONE}\n{tests}", "-k", f"[{half}", others=True
-        )
+        source = f"import os, pytest, signal, trio\nONE = {ONE}\n{tests}"
+        unused = ("-p", "no:hypothesispytest", "-p", "no:shardkv-failure-pages")
+        return run_test_file(tmp_path, source, "-k", f"[{half}", *unused, others=True)
 
     return planted
 
