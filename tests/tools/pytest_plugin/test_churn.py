@@ -165,7 +165,7 @@ def test_a_leave_meanwhile_is_a_wrong_call_and_the_group_may_then_be_down(shardk
     shardkv_sim(body)
 
 
-def test_a_churn_that_waits_for_a_dead_group_names_that_first(shardkv_sim):
+def test_a_churn_that_waits_for_a_dead_group_names_that_first(shardkv_sim, monkeypatch):
     async def kill_during_a_move(cluster):
         while "paused" not in (states := {cluster._state(name): name for name in cluster.addresses()}):
             await trio.sleep(0.005)
@@ -175,9 +175,10 @@ def test_a_churn_that_waits_for_a_dead_group_names_that_first(shardkv_sim):
         cluster = await start_cluster(world, ctrl_peers=1, replicas=1, shards=1)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kill_during_a_move, cluster)
-            with pytest.raises(AssertionError, match=r"did not end in 60 s\n  server-[12]-0 is down\n"):
+            with pytest.raises(AssertionError, match=r"did not end in 8 s\n  server-[12]-0 is down\n"):
                 await cluster.churn(0)
 
+    monkeypatch.setattr(churn, "EPISODE_TIMEOUT_S", 8.0)  # the clients stay busy until the limit
     shardkv_sim(body)
 
 
