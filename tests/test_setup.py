@@ -28,10 +28,11 @@ PYTHON = """#!/bin/sh
 case "$*" in
 *--without-pip*) ;;
 "-m venv "*) echo "ensurepip is not available"; exit 1 ;;
+"-m pip --python $0 --version") [ -e "$0.has-pip" ] || {{ "{python}" "$@" && : >"$0.has-pip"; }}; exit ;;
 esac
 exec "{python}" "$@"
 """
-"""As Debian's without python3-venv."""
+"""As Debian's without python3-venv. It remembers that it has pip, because that question starts pip twice."""
 
 PYPROJECT = """
 [build-system]
