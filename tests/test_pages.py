@@ -125,8 +125,8 @@ SHORTER = {
     "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
     "--faults kill --minutes 0.1": "--faults kill-one --cycles 3",
-    "--seeds 300 ": "--seeds 1 ",
-    "--seed 31 --events": "--seed 0 --events --html 31.html",
+    "--seeds 300 ": "--seeds 1 --first 264 ",  # a small world
+    "--seed 31 --events": "--seed 264 --events --html 31.html",
     "--sim-seeds 5": "--sim-seeds 2",
     "--keep-exports 5": "--keep-exports 5 --ctrl-peers 1 --groups 1 --replicas 1",
     "--match 5D": "--match '5D, kvraft 3'",
