@@ -152,19 +152,22 @@ class ForkedPrograms:
     """Lets the commands and peers that tests start be forks of one process: see `tests.support.forks`."""
 
     def __init__(self) -> None:
-        from tests.support.forks import OF_TESTS, PopenForker
+        from tests.support.forks import OF_TESTS, PYTEST, PYTEST_VARIABLES, PopenForker
 
-        self.forks = PopenForker(OF_TESTS)
-        self.forks.install()
+        self.forkers = [PopenForker(OF_TESTS), PopenForker((PYTEST,), variables=PYTEST_VARIABLES)]
+        for forker in self.forkers:
+            forker.install()
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        self.forks.enabled = not item.get_closest_marker("real_starts")
-        self.forks.reset_baseline()
+        for forker in self.forkers:
+            forker.enabled = not item.get_closest_marker("real_starts")
+            forker.reset_baseline()
 
     def pytest_unconfigure(self) -> None:
-        self.forks.enabled = False
-        self.forks.close()
+        for forker in self.forkers:
+            forker.enabled = False
+            forker.close()
 
 
 class FailuresAtOnce:

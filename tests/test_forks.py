@@ -15,6 +15,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import child_environment, open_pidfd
 from tests.support.clusters import running_cluster
 from tests.support.forks import ROOT, SCRIPT
+from tests.support.inner_pytest import run_test_file
 from tests.support.pages import Shell, argv_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux("/proc")]
@@ -87,6 +88,24 @@ def test_a_start_that_would_be_different_is_real(what, tmp_path, request, monkey
         (tmp_path / "mine.py").touch()
     with loading(tmp_path, command) as process:
         assert not is_fork(process.pid)
+
+
+SAYS_HOW_IT_BEGAN = """
+def test_it():
+    with open("/proc/self/cmdline") as file:
+        assert ("preloaded" in file.read(), hash("seed")) == "shown"
+"""
+
+
+def test_an_inner_pytest_is_a_fork_unless_a_file_hides_a_module(tmp_path):
+    def forked_and_hash():
+        return re.search(
+            r"assert \((\w+), (\S+)\) == 'shown'", run_test_file(tmp_path, SAYS_HOW_IT_BEGAN, "-vv")
+        ).groups()
+
+    forked, seed = forked_and_hash()
+    (tmp_path / "wave.py").touch()
+    assert (forked, forked_and_hash()) == ("True", ("False", seed))
 
 
 @pytest.mark.real_starts

@@ -4,6 +4,7 @@ Tests need not know this. They call `subprocess` or `trio.run_process`, and get 
 descriptors, environment and exit code. The start is a real one unless all of this holds:
 
 * The command is `python [-P] -m MODULE ...` with a module of `OF_TESTS`, or the script `shardkv` beside this Python.
+  Or it is `python -m pytest` with `PYTEST_VARIABLES`, as in `inner_pytest`, which has a preloaded process of its own.
 * A new Python would begin as the preloaded one did: see `inherited_state`.
 * The test is not marked `real_starts`, and pytest was not given `--real-starts`.
 
@@ -50,6 +51,8 @@ OF_TESTS = (
 A program that plants bugs must not be listed, because it has to import the changed modules itself."""
 OF_COMMANDS = (*OF_TESTS, "shardkv.tools.cluster.fork_server")
 """The programs that are forked for the forked `BUILDER`, and for a forked command of `STARTING_OTHERS`."""
+PYTEST = "pytest"
+PYTEST_VARIABLES = {"PYTHONHASHSEED": "0"}
 STARTING_OTHERS = {"up", "peer", "group", "restore", "recover", "upgrade", "inspect", "story", "demo", "chaos"}
 
 READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "MALLOC_", "GLIBC_", "OPENSSL_", "COVERAGE_")
@@ -111,7 +114,12 @@ def program_of(words: list[str], environment: Mapping[str, str], folder: Path) -
         case [sys.executable, "-P", "-m", module, *rest]:
             return module, rest, []
         case [sys.executable, "-m", module, *rest]:
-            may_hide_modules = folder != ROOT and any([*folder.glob("*.py"), *folder.glob("*/__init__.py")])
+            names = {file.stem for file in folder.glob("*.py")} | {
+                file.parent.name for file in folder.glob("*/__init__.py")
+            }
+            if module == PYTEST:  # its folder always has modules
+                names &= {*sys.stdlib_module_names, *sys.modules}
+            may_hide_modules = folder != ROOT and names
             return "" if may_hide_modules else module, rest, [str(folder)]
         case [name, *rest] if name == SCRIPT or (
             name == "shardkv" and shutil.which(name, path=environment.get("PATH", os.defpath)) == SCRIPT
@@ -133,20 +141,27 @@ def adopting_orphans() -> Iterator[None]:
 
 class PopenForker:
     """Forks these `programs` for this process. The first one starts the preloaded process, unless its socket and its
-    process id are given as `preloaded`."""
+    process id are given as `preloaded`. That process gets the `variables`, and so only a start with them is forked."""
 
-    def __init__(self, programs: tuple[str, ...], preloaded: tuple[socket.socket, int] | None = None) -> None:
+    def __init__(
+        self,
+        programs: tuple[str, ...],
+        preloaded: tuple[socket.socket, int] | None = None,
+        variables: Mapping[str, str] = {},
+    ) -> None:
         self.enabled = True
         self._programs = programs
         self._preloaded = preloaded
         self._owner = os.getpid()
         self._lock = threading.Lock()
-        self._environment = dict(os.environ)
-        self._circumstances = inherited_state(os.environ)
+        self._variables = variables
+        self._environment = {**os.environ, **variables}
+        self._circumstances = inherited_state(self._environment)
 
     def install(self) -> None:
         """Take over the step of `Popen` that creates the process. It has no public name."""
         signature = inspect.signature(_really_start)
+        start_otherwise = subprocess.Popen._execute_child  # perhaps that of another `PopenForker`
 
         def execute_child(process: subprocess.Popen, *arguments: Any) -> None:
             given = signature.bind(process, *arguments).arguments
@@ -154,7 +169,7 @@ class PopenForker:
                 process.pid, process._child_created = pid, True
                 process._close_pipe_fds(*(given[name] for name in PIPES))
             else:
-                _really_start(process, *arguments)
+                start_otherwise(process, *arguments)
 
         subprocess.Popen._execute_child = execute_child
         # A fork of this process must not keep the preloaded one alive.
@@ -164,9 +179,10 @@ class PopenForker:
     def reset_baseline(self) -> None:
         """Take the present circumstances as the usual ones. For example, a peer inside a test raises a limit for
         good."""
-        if (now := inherited_state(os.environ)) != self._circumstances:
+        environment = {**os.environ, **self._variables}
+        if (now := inherited_state(environment)) != self._circumstances:
             self.close()
-            self._environment, self._circumstances = dict(os.environ), now
+            self._environment, self._circumstances = environment, now
 
     def close(self) -> None:
         """End the preloaded process, and wait for that."""
@@ -232,6 +248,7 @@ class PopenForker:
         with theirs:
             theirs.set_inheritable(True)
             command = [sys.executable, "-P", "-m", "tests.support.preloaded", str(theirs.fileno())]
+            command += [PYTEST] if PYTEST in self._programs else []
             path = os.pathsep.join([str(ROOT), *python_path(self._environment)])
             quiet = [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_RDWR, 0) for number in (0, 1)]
             pid = os.posix_spawn(command[0], command, {**self._environment, "PYTHONPATH": path}, file_actions=quiet)

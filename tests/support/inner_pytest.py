@@ -12,6 +12,7 @@ import pytest
 
 from shardkv.testing import HostCrashed, NotSimulated, World
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep
+from tests.support.forks import PYTEST_VARIABLES
 from tests.tools.installed import WITHOUT_HYPOTHESIS
 
 
@@ -19,7 +20,7 @@ def run_pytest(folder: Path, *options: str, others: bool = False) -> subprocess.
     """pytest in a folder, as of somebody who has installed shardkv, and perhaps `others`."""
     less = () if others else WITHOUT_HYPOTHESIS
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *less, *options]
-    env = {**os.environ, "PYTHONHASHSEED": "0"}
+    env = {**os.environ, **PYTEST_VARIABLES}
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, env=env)
 
 

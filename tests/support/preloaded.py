@@ -1,6 +1,6 @@
 """A process that imports shardkv once, and forks for each program that a test starts. `forks` has the other side.
 
-    python -P -m tests.support.preloaded DESCRIPTOR
+    python -P -m tests.support.preloaded DESCRIPTOR [pytest]
 
 It ends when the socket with this descriptor closes, and so with the process that it serves, however that one ends.
 
@@ -36,6 +36,8 @@ MODULES = (
     *(f"shardkv.tools.inspect.{name}" for name in ("verbs", "cluster.remote", "queries.peer_info", "disk.verify")),
 )
 """What many programs need. A fork imports the rest itself."""
+PYTEST_MODULES = ("pytest", "_pytest.junitxml", "_pytest.logging", "_pytest.terminal", "execnet", "shardkv.testing")
+"""The same for pytest. No plugin is among them, because pytest must import those itself to rewrite their assertions."""
 
 
 def serve(caller: socket.socket) -> ForkRequest:
@@ -122,14 +124,19 @@ def end_without_teardown(code: int) -> None:
 def main() -> None:
     """Load the modules and serve. Each fork runs its program."""
     gc.disable()  # loading makes hardly any garbage
-    for module in MODULES:
+    is_for_pytest = sys.argv[2:] == [forks.PYTEST]
+    for module in PYTEST_MODULES if is_for_pytest else MODULES:
         import_module(module)
-    sys.modules["shardkv.tools.serve"].prepare(())
+    if not is_for_pytest:
+        sys.modules["shardkv.tools.serve"].prepare(())
     # Programs must find this checkout and its tests only if a new Python would.
     del sys.path[0]
     for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
         del sys.modules[name]
-    gc.freeze()  # the garbage collector leaves these objects alone, so all forks share their memory
+    if is_for_pytest:
+        gc.collect()  # Hypothesis asks the collector who refers to an object, and would not hear of frozen ones
+    else:
+        gc.freeze()  # the garbage collector leaves these objects alone, so all forks share their memory
     gc.enable()
     caller = socket.socket(fileno=int(sys.argv[1]))
     with suppress(BrokenPipeError):  # the caller has ended meanwhile

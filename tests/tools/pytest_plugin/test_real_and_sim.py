@@ -46,6 +46,7 @@ def test_the_example_passes(tmp_path, half, file, count):
 
 
 @pytest.mark.process
+@pytest.mark.real_starts
 def test_real_peers_need_no_simulator_and_a_restarted_one_imports_nothing_of_ours(tmp_path):
     (tmp_path / "test_it.py").write_text("""
 import sys
