@@ -42,7 +42,7 @@ def come_back(*, small_disk: bool, passing_bytes: int = 0) -> dict[str, int]:
         group.crash(late)
         if passing_bytes:
             await client.delete("passing")
-        with trio.fail_after(10):
+        with trio.fail_after(2):  # it takes about half a second
             await CatchUpPhase(world, group, late, small_disk=small_disk).run()
         return group.peers[leader].node.core.state.marks | group.peers[late].node.core.state.marks
 
