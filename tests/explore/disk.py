@@ -15,17 +15,15 @@ TABLES = {"log": storage.LOG_TABLES, "state": ("meta",)}
 
 @dataclass(frozen=True, eq=False)
 class Disk:
-    """The rows (database, table, key, payload) of log/ and state/. Equal disks are one object."""
+    """The (key, record) pairs of each table of log/ and state/, with their checksums. Equal disks are one object."""
 
     rows: tuple
 
     def _open(self):
         engines = {name: MemoryEngine(MemoryDisk(tables)) for name, tables in TABLES.items()}
-        for name, engine in engines.items():
-            with engine.write() as txn:
-                for database, *row in self.rows:
-                    if database == name:
-                        txn.put(*row)
+        for table, rows in zip(_tables_in(engines), self.rows, strict=False):  # an empty disk has no `rows`
+            if rows:
+                table.apply(dict(rows))
         return engines
 
     @cache  # noqa: B019  (disks live as long as the process)
@@ -47,6 +45,8 @@ class Disk:
         with engines["log"].write() as txn:
             txn.put("meta", b"boot", dumps(0))
             txn.delete_range("journal", storage.index_key(1), None)
+        with engines["log"].read() as txn:
+            list(txn.scan("entries"))  # raises if the damaged entry is still there
         return _disk_in(engines), replace(initial, boot=2)
 
     @cache  # noqa: B019
@@ -57,14 +57,15 @@ class Disk:
 
 
 _disk_with = cache(Disk)
+_shared = cache(lambda rows: rows)
+
+
+def _tables_in(engines):
+    return [table for engine in engines.values() for table in engine.disk.tables.values()]
 
 
 def _disk_in(engines):
-    rows = []
-    for name, engine in engines.items():
-        with engine.read() as txn:
-            rows += [(name, table, key, bytes(payload)) for table in TABLES[name] for key, payload in txn.scan(table)]
-    return _disk_with(tuple(rows))
+    return _disk_with(tuple(_shared(tuple(sorted(table.records.items()))) for table in _tables_in(engines)))
 
 
 def new_disk(me, incarnation, fill, *args):

@@ -45,7 +45,7 @@ class Shape:
         self.has_slots = bool(_slots(kind))
         self.mutable = [at for at, one in enumerate(kinds) if not _is_value(one)]
         fields, times = () if kind is dict else names, TIMES.get(kind.__name__, "").split()
-        self.may_be_timers = [at for at, name in enumerate(fields) if kinds[at] not in _NO_FLOAT and name not in times]
+        self.may_be_timers = [at for at, name in enumerate(fields) if _may_have_float(kinds[at]) and name not in times]
 
 
 _shape = cache(Shape)
@@ -81,6 +81,11 @@ def _has_float(value):
     if parts:
         _without_float[id(value)] = value
     return False
+
+
+def _may_have_float(kind):
+    """Whether a field with a value of this class needs `_has_float`. Mutable objects check their own fields."""
+    return kind in _CONTAINERS or (_is_value(kind) and kind not in _NO_FLOAT and not issubclass(kind, (int, str)))
 
 
 def _is_value(kind):

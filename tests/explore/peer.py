@@ -381,7 +381,14 @@ def start(me, incarnation, config, fill, argument, alone=False):
     return peer_of(Node(me, incarnation, new_disk(me, incarnation, fill, argument), config, alone)).rested()
 
 
+class _SharedConfig(RaftConfig):
+    """Settings of which `config_with` makes each only once. Every copy of a peer would otherwise hash all fields."""
+
+    __hash__ = object.__hash__
+
+
+@cache
 def config_with(single_entries):
     """Return the settings of a group that is never idle. With `single_entries`, each append has one entry."""
-    config = RaftConfig(idle_heartbeat_s=RaftConfig().heartbeat_s)
+    config = _SharedConfig(idle_heartbeat_s=RaftConfig().heartbeat_s)
     return replace(config, append_bytes_max=1) if single_entries else config
