@@ -26,10 +26,20 @@ class Tab:
         assert process.stdin and process.stdout
         self._input, self._output, self._unread, self._session = process.stdin, process.stdout, b"", {}
         self.events: list[dict[str, Any]] = []
-        target = self.call("Target.createTarget", url="about:blank")
-        self._session = self.call("Target.attachToTarget", **target, flatten=True)
+        self._create()
+
+    def _create(self) -> None:
+        self._target = self.call("Target.createTarget", url="about:blank")
+        self._session = self.call("Target.attachToTarget", **self._target, flatten=True)
         for domain in ("Page", "Runtime", "Network"):
             self.call(f"{domain}.enable")
+
+    def renew(self) -> None:
+        """Close the tab, and go on in a new one, which has the usual size and no history."""
+        self._session = {}
+        self.call("Target.closeTarget", **self._target)
+        self._create()
+        self.events.clear()
 
     def _receive(self) -> dict[str, Any]:
         while b"\0" not in self._unread:

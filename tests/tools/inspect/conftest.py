@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import trio
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from tests.support.clusters import clients
+from tests.tools.inspect.helpers import read_in_process
 from tests.tools.installed import made_once
 
 
@@ -33,3 +36,13 @@ async def _make_cluster(folder: Path) -> None:
 @pytest.fixture(scope="session")
 def cluster_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return made_once(tmp_path_factory, "inspected", lambda folder: trio.run(partial(_make_cluster, folder)))
+
+
+@pytest.fixture
+def reads_in_process(request: pytest.FixtureRequest) -> Iterator[None]:
+    """For tests of what is concluded from disks: a reader process for each question would take most of their time. A
+    test that is marked `process` or `real_starts` keeps these processes. One that holds a database open needs them,
+    because a process cannot open it twice."""
+    keeps_readers = any(map(request.node.get_closest_marker, ("process", "real_starts")))
+    with nullcontext() if keeps_readers else read_in_process():
+        yield

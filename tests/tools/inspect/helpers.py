@@ -18,6 +18,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import SlotEngine
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
+from shardkv.tools.common.failure import warn
 from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
@@ -71,10 +72,16 @@ def commitment_of(places: list[Path], cluster: str, gid: int) -> CommitProof:
 def _ask_in_process(verb: str, *places: object, **options: object) -> Iterator[dict]:
     with redirect_stdout(io.StringIO()) as out:
         verbs.answer_query(verb, json.loads(json.dumps(options)), list(map(str, places)))
+    cut_off = ""
     for row in map(json.loads, out.getvalue().splitlines()):
         if "error" in row:
             raise reader_client.Unreadable(places[0], row["error"], row["exit"])
+        if warning := row.pop("warning", ""):
+            warn(warning)
+        cut_off = row.pop("cut_off", cut_off)
         yield row
+    if cut_off:
+        raise reader_client.Unreadable(places[0], cut_off)
 
 
 @contextmanager

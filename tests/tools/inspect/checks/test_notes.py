@@ -17,6 +17,8 @@ from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.support.disks import LOG, start_event, write_event_log, write_peers
 from tests.tools.inspect.peer_builder import MEMBERS, PeerBuilder, journal_record
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 
 def log_with(members: Membership) -> list[Entry]:
     return [*LOG, Entry(LogId(2, 10), EntryKind.MEMBERSHIP, dumps(pack_membership(members)))]

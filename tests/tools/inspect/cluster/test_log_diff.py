@@ -13,6 +13,8 @@ from tests.tools.inspect.helpers import run
 from tests.tools.inspect.peer_builder import PeerBuilder, commands, noop
 from tests.tools.inspect.small_peer import damage_record
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 OLD = [noop(2, 2, 0), *commands(3, 9, 2)]
 
 

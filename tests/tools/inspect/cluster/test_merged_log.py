@@ -18,6 +18,8 @@ from tests.tools.inspect.helpers import run
 from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, command, commands, noop
 from tests.tools.inspect.small_peer import damage_record
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 SHOP = bytes(range(8))
 
 

@@ -32,6 +32,8 @@ from tests.tools.inspect.helpers import run
 from tests.tools.inspect.modelled_peer import ModelledLog, make_modelled_log
 from tests.tools.inspect.peer_builder import MEMBERS, NOON_MS, PeerBuilder, command, noop
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 NEW = new_empty_shard_summary
 
 

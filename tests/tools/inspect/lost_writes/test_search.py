@@ -37,7 +37,7 @@ from tests.support.reconfiguration import Operator
 from tests.support.recovery import IN, SHARDS, recover, source_from_disk
 from tests.tools.inspect.peer_builder import PeerBuilder, command, noop
 
-pytestmark = pytest.mark.virtual
+pytestmark = [pytest.mark.virtual, pytest.mark.usefixtures("reads_in_process")]
 
 TAG = next(tag for n in range(99) if shard_of(tag := b"{%d}" % n, SHARDS) == 0)
 KEYS = [TAG + name for name in (b"a", b"b", b"c", b"d", b"e", b"f", b"g", b"\xff\x00", b"\x1b[2J", b"h", b"i", b"j")]

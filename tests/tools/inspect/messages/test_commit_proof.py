@@ -13,6 +13,8 @@ from shardkv.tools.inspect.messages.commit_proof import CommitProof, LogShape
 from tests.tools.inspect.helpers import commitment_of, run
 from tests.tools.inspect.peer_builder import CLUSTER, MEMBERS, PeerBuilder, commands, noop
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 
 def log(peer: int, terms: str, term: int, commit: int = 1, voters: int = 3, base: int = 0, **more: object) -> LogShape:
     """`terms` has a digit for each entry."""

@@ -42,6 +42,8 @@ from tests.tools.inspect.helpers import run
 from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, PeerBuilder, command, noop
 from tests.tools.inspect.peer_builder import command as entry_of
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 MOVED = [shard for shard in range(4) if SECOND.shards[shard] == 2]
 
 

@@ -22,6 +22,8 @@ from tests.tools.inspect.incident_disks import outage_and_delete, write_group
 from tests.tools.inspect.modelled_peer import make_modelled_log
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 EVIL = "</script><img/onerror=alert(1)>"
 INSTALL = command(2, 2, p.Install(0, 1, new_empty_shard_summary(1)))
 
@@ -118,12 +120,22 @@ def test_compacted_entries_come_from_the_kept_past(used_disks) -> None:
 # --- in Chromium -----------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tab]:
+@pytest.fixture(scope="module")
+def shared_tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tab]:
+    """Starting the browser takes longer than a test."""
     with chromium(tmp_path_factory.mktemp("profile")) as found:
         yield found
-        assert not found.event_params("Runtime.exceptionThrown") and not found.event_params("Runtime.consoleAPICalled")
-        assert len(found.event_params("Network.requestWillBeSent")) == 1, "only the file itself"
+
+
+@pytest.fixture
+def tab(shared_tab: Tab) -> Iterator[Tab]:
+    yield shared_tab
+    reported = shared_tab.event_params
+    errors = reported("Runtime.exceptionThrown") + reported("Runtime.consoleAPICalled")
+    requests = reported("Network.requestWillBeSent")
+    shared_tab.renew()
+    assert not errors
+    assert len(requests) == 1, "only the file itself"
 
 
 def choose(tab: Tab, name: str, value: str) -> None:

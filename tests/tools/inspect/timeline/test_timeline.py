@@ -36,6 +36,8 @@ from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, comm
 from tests.tools.inspect.small_peer import damage_record
 from tests.tools.page_contents import PageContents
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 LOG = [noop(2, 2, 0), *commands(3, 6, 2), noop(7, 3, 1, 2), *commands(8, 9, 3)]
 
 

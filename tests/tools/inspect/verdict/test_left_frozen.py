@@ -12,7 +12,7 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import Freeze, Keep, encode_command
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reads_in_process")]
 
 FLUSHED_S = 5
 

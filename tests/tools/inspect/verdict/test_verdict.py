@@ -28,6 +28,8 @@ from tests.tools.inspect.helpers import browser_data, run
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.page_contents import PageContents
 
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
 # --- rollback --------------------------------------------------------------------------------------------------------
 
 
@@ -111,6 +113,7 @@ def test_an_entry_of_a_later_term_beside_a_committed_one_is_no_fault_after_figur
     assert "forked" in dict(fault_findings(tmp_path)) and run("diff", tmp_path)[0] == 1
 
 
+@pytest.mark.real_starts
 @pytest.mark.parametrize("catches_up", [True, False])
 def test_running_peers_that_were_read_early_are_read_again(tmp_path: Path, catches_up: bool) -> None:
     peers = write_peers(tmp_path, PeerBuilder(1, LOG[:3], 4), PeerBuilder(2, LOG[:3], 4), PeerBuilder(0, LOG, 9))

@@ -16,7 +16,7 @@ from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.tools.inspect.verdict.simulated_operator import OPERATIONS, GroundTruth, run_operator_case
 
-pytestmark = pytest.mark.virtual
+pytestmark = [pytest.mark.virtual, pytest.mark.usefixtures("reads_in_process")]
 
 
 def check(folder: Path, truth: GroundTruth) -> Counter[str]:
