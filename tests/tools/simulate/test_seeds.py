@@ -54,8 +54,10 @@ from tests.tools.page_contents import PageContents
 
 pytestmark = pytest.mark.virtual
 
-QUICK = 17, 1015
-"""Seeds that take a third of the usual time."""
+QUICK = 17
+"""A seed that takes a third of the usual time."""
+SMALLEST = 1225
+"""A seed with one group of one peer and hardly any later phase, for the tests of what is done with an outcome."""
 
 
 @pytest.fixture
@@ -74,7 +76,7 @@ def test_the_faults_end_when_a_world_has_had_its_events(monkeypatch: pytest.Monk
         assert world.now() - began < FAULT_PHASE_MIN_S and world._trace.count - before >= 300
 
     monkeypatch.setattr("shardkv.tools.simulate.parameters.FAULT_PHASE_MAX_EVENTS", 300)
-    simulate(body, seed=QUICK[0])
+    simulate(body, seed=QUICK)
 
 
 @pytest.mark.slow
@@ -106,9 +108,9 @@ def test_a_run_ends_after_the_phase_that_is_named_and_is_still_judged(monkeypatc
         None: [*every, "judged", "_operator_procedures"],
     }.items():
         played.clear()
-        assert (run_seed(QUICK[0], until=until).verdict, played) == ("passed", expected)
+        assert (run_seed(QUICK, until=until).verdict, played) == ("passed", expected)
     with pytest.raises(ValueError, match="cannot end after 'drills'; choose one of liveness, drill, "):
-        run_seed(QUICK[0], until="drills")
+        run_seed(QUICK, until="drills")
 
 
 @pytest.mark.slow
@@ -158,7 +160,7 @@ def test_another_kind_of_fault_changes_nothing_in_worlds_that_do_not_have_it(mon
 @pytest.mark.slow
 def test_a_campaign_adds_up_and_compares() -> None:
     told: list[SeedOutcome] = []
-    report = run_campaign(iter(QUICK), jobs=2, compare_every=2, on_outcome=told.append)
+    report = run_campaign(iter((SMALLEST, QUICK)), jobs=2, compare_every=2, on_outcome=told.append)
     assert (report.seeds, report.passed, report.compared, report.differing) == (2, 2, 1, [])
     assert report.operations == sum(outcome.operations for outcome in told) > 2 * FAULT_PHASE_MIN_OPERATIONS
     assert report.marks["client: put ok"] == sum(outcome.marks["client: put ok"] for outcome in told)
@@ -167,7 +169,7 @@ def test_a_campaign_adds_up_and_compares() -> None:
 @pytest.mark.slow
 def test_a_campaign_takes_any_executor_and_leaves_it_open() -> None:
     with ThreadPoolExecutor(1) as executor:  # a thread: as in a worker of Dask
-        report = run_campaign(iter(QUICK[:1]), executor=executor, compare_every=0)
+        report = run_campaign(iter([SMALLEST]), executor=executor, compare_every=0)
         assert (report.passed, report.compared, report.differing) == (1, 0, [])
         assert executor.submit(int).result() == 0
 
@@ -291,7 +293,7 @@ def test_whom_a_cut_peer_does_not_reach() -> None:
 @pytest.mark.slow
 def test_the_command_says_its_sums_and_refuses_contradictions() -> None:
     runner = CliRunner()
-    one = runner.invoke(cli, ["simulate", "--seed", str(QUICK[0]), "--json"])
+    one = runner.invoke(cli, ["simulate", "--seed", str(SMALLEST), "--json"])
     assert one.exit_code == 0 and json.loads(one.output)["verdict"] == "passed"
     both = runner.invoke(cli, ["simulate", "--seed", "1", "--seeds", "3"])
     assert both.exit_code == 2 and "one of --seed" in both.output
@@ -422,4 +424,4 @@ def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: py
 @pytest.mark.medium
 def test_a_run_whose_virtual_time_is_over_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.simulate.run.RUN_MAX_VIRTUAL_S", 2.0)
-    assert run_seed(QUICK[0]).text.startswith("NoConvergence: at 2 virtual s it is not so that the first phase is over")
+    assert run_seed(QUICK).text.startswith("NoConvergence: at 2 virtual s it is not so that the first phase is over")
