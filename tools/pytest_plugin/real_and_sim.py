@@ -23,7 +23,7 @@ from shardkv.tools.pytest_plugin.items import (
     why_shardkv_both_is_unusable,
 )
 from shardkv.tools.pytest_plugin.options import seeds_to_parametrize
-from shardkv.tools.pytest_plugin.replay import repeat_discarded_call
+from shardkv.tools.pytest_plugin.replay import holding_subtest_reports, repeat_discarded_call
 from shardkv.tools.pytest_plugin.trio_fixtures import (
     ClusterStartWatcher,
     left_out_fixtures,
@@ -56,15 +56,24 @@ def pytest_itemcollected(item: Any) -> None:
         item.add_marker(pytest.mark.trio(run=partial(_run_real_or_simulated, item)), append=False)
 
 
+@pytest.hookimpl(tryfirst=True)  # before the fixtures, which may fail for the same reason
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Prepare a note about the test's discarded run, since what that has left behind may be why the test fails."""
+    if (state := state_if_any(item)) is not None and (names := "`, `".join(state.fixtures_with_second_cluster)):
+        state.notes.append(lambda: [f"the test had a second run: the first was discarded for the cluster of `{names}`"])
+
+
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)  # outside of the other wrappers, so that the repeat has new ones
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """Repeat a test whose run has been discarded because it asked for two clusters."""
     __tracebackhide__ = True
-    outcome = yield
+    properties = list(item.user_properties)
+    with holding_subtest_reports(item):
+        outcome = yield
     if (state := state_if_any(item)) is None or not state.is_discarded:
         return
     try:
-        repeat_discarded_call(item, None if outcome.excinfo is None else outcome.excinfo[1])
+        repeat_discarded_call(item, None if outcome.excinfo is None else outcome.excinfo[1], properties)
     except BaseException as error:  # tidy: it becomes the outcome of the call
         if not hasattr(outcome, "force_exception"):  # before pluggy 1.1
             raise
@@ -128,13 +137,14 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
     ]
     if reports:
         terminalreporter.section("shardkv remarks")
-    tests_by_fixture: dict[tuple[str, str], list[str]] = {}
+    tests_by_fixture: dict[tuple[str, str], set[str]] = {}
     for report in sorted(reports, key=lambda report: report.nodeid):
         for remark in getattr(report, REMARKS_REPORT_ATTR, ()):
             terminalreporter.line(f"{report.nodeid}: {remark}")
         for place, remark in getattr(report, FIXTURE_REMARKS_REPORT_ATTR, ()):
-            tests_by_fixture.setdefault((place, remark), []).append(report.nodeid)
-    for (_, remark), (first, *others) in tests_by_fixture.items():
+            tests_by_fixture.setdefault((place, remark), set()).add(report.nodeid)  # subtests have their test's id
+    for (_, remark), ids in tests_by_fixture.items():
+        first, *others = sorted(ids)
         tests = f"{first} and {len(others)} more" if others else first
         terminalreporter.line(f"{tests}: {remark}")
 

@@ -3,15 +3,18 @@ repeated in a similar way."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
 from shardkv.tools.pytest_plugin.items import state_of
+from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep
@@ -53,9 +56,34 @@ def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pyt
     return result, failed
 
 
-def repeat_discarded_call(item: Any, raised: BaseException | None) -> None:
+@contextmanager
+def holding_subtest_reports(item: Any) -> Iterator[None]:
+    """Around a call that may be discarded, hold back the reports of its subtests, and log them only if it is kept."""
+    subtests = (getattr(item, "funcargs", None) or {}).get("subtests")
+    attribute = "_ihook" if hasattr(subtests, "_ihook") else "ihook"  # of pytest 9, and of pytest-subtests
+    if not hasattr(subtests, attribute) or all(fixture.obstacle for fixture in left_out_fixtures(item)):
+        yield
+        return
+    hooks, held = getattr(subtests, attribute), list[Callable[[], object]]()
+    holder = SimpleNamespace(**{name: getattr(hooks, name) for name in vars(item.config.hook)})
+    for name in ("pytest_runtest_logreport", "pytest_exception_interact"):
+        setattr(
+            holder, name, partial(lambda hook, **values: held.append(partial(hook, **values)), getattr(hooks, name))
+        )
+    setattr(subtests, attribute, holder)
+    try:
+        yield
+    finally:
+        if not state_of(item).is_discarded:  # otherwise the subtests of its teardown are dropped, too
+            setattr(subtests, attribute, hooks)
+            for call in held:
+                call()
+
+
+def repeat_discarded_call(item: Any, raised: BaseException | None, properties: list[tuple[str, object]]) -> None:
     """Tear down the function-scoped fixtures of a discarded run, set them up again, and call the test once more. Raise
-    what that call raises. `raised` is the exception of the discarded call.
+    what that call raises. `raised` is the exception of the discarded call, and `properties` are the test's
+    `user_properties` from before it.
 
     All this happens within the call phase, so pytest, a sweep and `--shrink` see only one run.
     """
@@ -67,7 +95,7 @@ def repeat_discarded_call(item: Any, raised: BaseException | None) -> None:
     if raised is not None and is_interruption(raised):
         raise raised
     state, hooks = state_of(item), item.ihook
-    reported, restarts, properties = state.reported, state.restarts.copy(), list(item.user_properties)
+    reported, restarts = state.reported, state.restarts.copy()
     state.reported = False
     try:
         # Plugins and fixtures keep their books by the reports. Nobody logs these, and the call's names no failure.
@@ -77,6 +105,8 @@ def repeat_discarded_call(item: Any, raised: BaseException | None) -> None:
         hooks.pytest_runtest_makereport(item=item, call=teardown)
     finally:
         state.reported, state.restarts, state.is_discarded = reported, restarts, False
+    if key := getattr(sys.modules.get("_pytest.subtests"), "failed_subtests_key", None):
+        item.config.stash.get(key, {}).pop(getattr(item, "id", item.nodeid), None)  # this count would fail the repeat
     _reset_for_next_run(item)
     hooks.pytest_runtest_setup(item=item)  # also after a timeout, because pytest's own teardown is still to come
     item.user_properties[:] = properties

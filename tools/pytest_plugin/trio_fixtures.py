@@ -30,6 +30,8 @@ SECOND_CLUSTER_REASON = (
     f"it would start a second cluster, and a test with {REAL_AND_SIM_FIXTURE_NAME} can have only one"
 )
 DISCARDED_RUN_MESSAGE = "the test is repeated without a fixture that starts another cluster"
+DISCARDED_RUN_GRACE_S = 5.0
+"""How long a discarded run may go on. Cancelling it at once would skip each teardown that has no `finally`."""
 
 
 class FixtureSkippedByPytestTrio(NamedTuple):
@@ -118,6 +120,7 @@ class ClusterStartWatcher:
         """For each further fixture, the placeholders that it needs and the test does not."""
         self._needs = {user: _with_dependencies([user]) for user in own.union(*self._added.values())}
         self._fixture_by_task: dict[object, Any] = {}
+        self._scopes: list[Any] = []
         self._first: set[str] | None = None
         """The further fixtures behind the first cluster, or None before it. It is empty for the test's own cluster."""
         kind = import_module("pytest_trio.plugin").TrioFixture
@@ -126,7 +129,9 @@ class ClusterStartWatcher:
         async def recorded_run(fixture: Any, *arguments: Any) -> None:
             __tracebackhide__ = True
             self._fixture_by_task[import_module("trio").lowlevel.current_task()] = fixture
-            await run(fixture, *arguments)
+            with import_module("trio").CancelScope() as scope:
+                self._scopes.append(scope)
+                await run(fixture, *arguments)
 
         patch.setattr(kind, "run", recorded_run)
 
@@ -144,6 +149,8 @@ class ClusterStartWatcher:
             kept = {name: is_final for name, is_final in known.items() if is_final or not is_for_test}
             state.fixtures_with_second_cluster = kept | dict.fromkeys(fixtures or self._first, is_for_test)
             state.is_discarded = True
+            for scope in self._scopes:  # a fixture may wait for something that the test will now never do
+                scope.deadline = import_module("trio").current_time() + DISCARDED_RUN_GRACE_S
         if state.is_discarded:
             pytest.skip(DISCARDED_RUN_MESSAGE)  # which a test's `except Exception` does not catch
 

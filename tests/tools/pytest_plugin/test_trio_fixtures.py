@@ -240,10 +240,42 @@ async def test_swept(rig, setups):
         await kv.put("key", b"value")
     print(f"<{setups} setups>")
 
+TEARDOWNS = []
+
+@pytest.fixture
+async def waiter(default):
+    yield
+    await trio.sleep(1)
+    TEARDOWNS.append("had time")
+    with trio.move_on_after(10):
+        await trio.sleep_forever()
+    TEARDOWNS.append("was not cancelled")
+
+@pytest.mark.usefixtures("waiter")
+async def test_stuck_teardown(rig):
+    async with rig.start():
+        assert TEARDOWNS == ["had time"]
+
+@pytest.mark.usefixtures("default")
+async def test_subtests(rig, setups, subtests, record_property):
+    record_property("recorded", setups)
+    with subtests.test("before"):
+        assert setups == 2
+    with subtests.test("start"):
+        async with rig.start():
+            rig.ran.append("own")
+    with subtests.test("after"):
+        assert rig.ran == ["own"]
+
 @pytest.mark.usefixtures("on_own")
 async def test_has_two_itself(rig, own):
     async with rig.start():
         pass
+
+@pytest.mark.usefixtures("default")
+async def test_subtest_of_a_kept_run(subtests):
+    with subtests.test("kept"):
+        assert False
 """
 
 
@@ -253,20 +285,26 @@ def remarks_in(output):
 
 @pytest.mark.slow
 def test_only_a_fixture_that_starts_another_cluster_is_left_out(tmp_path):
-    output = run_test_file(tmp_path, PATTERNS, "-k", "[sim", "--shrink", "-rP", others=True)
-    assert "2 failed, 10 passed" in output, output
+    options = "--shrink", "-rPf", "--junitxml=j.xml", "-o", "junit_family=xunit1", "-o", "verbosity_subtests=1"
+    output = run_test_file(tmp_path, PATTERNS, "-k", "[sim", *options, others=True)
+    assert "4 failed, 12 passed, 15 deselected, 3 subtests passed" in output, output
+    assert re.findall(r"^SUBFAILED\[(\w+)\]", output, re.MULTILINE) == ["kept"]
+    assert re.findall(r'name="recorded" value="(.)"', (tmp_path / "j.xml").read_text()) == ["2"]
     reports = failure_reports(output)
     # A sweep and `--shrink` discard only their first run. Their runs are: the first one again, one with a crash and the
     # reported one; and the first one again, and its replay.
     assert "test_swept[sim]: 1 of" in output and "<4 setups>" in output
     assert "assert not 3" in reports["test_fails_in_the_repeat[sim]"]
+    assert "the first was discarded for the cluster of `default`" in reports["test_fails_in_the_repeat[sim]"]
+    assert "second run" not in reports["test_has_two_itself[sim]"]
     assert "Skipped" not in output and reports["test_fails_in_the_repeat[sim]"].count("their disks:") == 1
     assert "this test has had its cluster" in reports["test_has_two_itself[sim]"]
     assert remarks_in(output) == [
         ("background_task", "", "on_demand"),
-        ("catches_everything", " and 4 more", "default"),
+        ("catches_everything", " and 5 more", "default"),
         ("decorator", "", "everywhere"),
         ("fixture_first", " and 1 more", "on_default"),
+        ("stuck_teardown", "", "waiter"),
     ]
 
 
