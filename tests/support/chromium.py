@@ -24,7 +24,8 @@ class Tab:
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stdin and process.stdout
-        self._input, self._output, self._unread, self._session = process.stdin, process.stdout, b"", {}
+        self._input, self._output, self._unread = process.stdin, process.stdout, b""
+        self._session: dict[str, Any] = {}
         self.events: list[dict[str, Any]] = []
         self._create()
 
