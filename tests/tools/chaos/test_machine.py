@@ -51,7 +51,7 @@ def test_a_counter_that_keeps_its_number_in_an_attribute_is_found(tmp_path: Path
     )
     (folder / "counter.py").write_text(changed(text, [bug]))
     chaos = (folder / "chaos.py").read_text()
-    short = chaos.replace("machine=Counter)", 'machine=Counter, faults="rolling-restart", cycles=2, seed=1)')
+    short = chaos.replace("machine=Counter)", 'machine=Counter, faults="rolling-restart", cycles=1, seed=1)')
     (folder / "chaos.py").write_text(short)
     done = play(folder, "3")
     assert done.returncode == 1, done.stdout + done.stderr
