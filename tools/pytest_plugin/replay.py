@@ -57,22 +57,28 @@ def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pyt
 
 
 @contextmanager
-def holding_subtest_reports(item: Any) -> Iterator[None]:
-    """Around a call that may be discarded, hold back the reports of its subtests, and log them only if it is kept."""
+def holding_subtest_reports(item: Any) -> Iterator[list[BaseException]]:
+    """Around a call that may be discarded, hold back the reports of its subtests, and log them only if it is kept.
+    Yields a list that gets the exceptions which these subtests swallow."""
+    swallowed: list[BaseException] = []
     subtests = (getattr(item, "funcargs", None) or {}).get("subtests")
     attribute = "_ihook" if hasattr(subtests, "_ihook") else "ihook"  # of pytest 9, and of pytest-subtests
     if not hasattr(subtests, attribute) or all(fixture.obstacle for fixture in left_out_fixtures(item)):
-        yield
+        yield swallowed
         return
     hooks, held = getattr(subtests, attribute), list[Callable[[], object]]()
     holder = SimpleNamespace(**{name: getattr(hooks, name) for name in vars(item.config.hook)})
+
+    def hold(hook: Callable[..., object], **values: Any) -> None:
+        held.append(partial(hook, **values))
+        if "call" in values:
+            swallowed.append(values["call"].excinfo.value)
+
     for name in ("pytest_runtest_logreport", "pytest_exception_interact"):
-        setattr(
-            holder, name, partial(lambda hook, **values: held.append(partial(hook, **values)), getattr(hooks, name))
-        )
+        setattr(holder, name, partial(hold, getattr(hooks, name)))
     setattr(subtests, attribute, holder)
     try:
-        yield
+        yield swallowed
     finally:
         if not state_of(item).is_discarded:  # otherwise the subtests of its teardown are dropped, too
             setattr(subtests, attribute, hooks)
@@ -80,10 +86,10 @@ def holding_subtest_reports(item: Any) -> Iterator[None]:
                 call()
 
 
-def repeat_discarded_call(item: Any, raised: BaseException | None, properties: list[tuple[str, object]]) -> None:
+def repeat_discarded_call(item: Any, raised: list[BaseException], properties: list[tuple[str, object]]) -> None:
     """Tear down the function-scoped fixtures of a discarded run, set them up again, and call the test once more. Raise
-    what that call raises. `raised` is the exception of the discarded call, and `properties` are the test's
-    `user_properties` from before it.
+    what that call raises. `raised` has the exceptions of the discarded call and of its subtests, and `properties` are
+    the test's `user_properties` from before it.
 
     All this happens within the call phase, so pytest, a sweep and `--shrink` see only one run.
     """
@@ -92,9 +98,11 @@ def repeat_discarded_call(item: Any, raised: BaseException | None, properties: l
 
     from shardkv.tools.testkit.world.sweeps.sweep import is_interruption
 
-    if raised is not None and is_interruption(raised):
-        raise raised
     state, hooks = state_of(item), item.ihook
+    # A timeout strikes only once, so the repeat would have no limit. This run is then the one that is reported.
+    if (interruption := next(filter(is_interruption, raised), None)) is not None:
+        state.is_discarded = False
+        raise interruption
     reported, restarts = state.reported, state.restarts.copy()
     state.reported = False
     try:

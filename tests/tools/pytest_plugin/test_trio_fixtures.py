@@ -267,6 +267,16 @@ async def test_subtests(rig, setups, subtests, record_property):
     with subtests.test("after"):
         assert rig.ran == ["own"]
 
+@pytest.mark.timeout(600, method="signal")
+@pytest.mark.usefixtures("default")
+async def test_timeout_in_a_discarded_subtest(rig, setups, subtests):
+    import signal
+    with subtests.test("hangs"):
+        if setups == 1:
+            signal.raise_signal(signal.SIGALRM)
+    async with rig.start():
+        pass
+
 @pytest.mark.usefixtures("on_own")
 async def test_has_two_itself(rig, own):
     async with rig.start():
@@ -287,7 +297,8 @@ def remarks_in(output):
 def test_only_a_fixture_that_starts_another_cluster_is_left_out(tmp_path):
     options = "--shrink", "-rPf", "--junitxml=j.xml", "-o", "junit_family=xunit1", "-o", "verbosity_subtests=1"
     output = run_test_file(tmp_path, PATTERNS, "-k", "[sim", *options, others=True)
-    assert "4 failed, 12 passed, 15 deselected, 3 subtests passed" in output, output
+    # One of the subtests is that of the timeout's replay by `--shrink`.
+    assert "5 failed, 12 passed, 16 deselected, 4 subtests passed" in output, output
     assert re.findall(r"^SUBFAILED\[(\w+)\]", output, re.MULTILINE) == ["kept"]
     assert re.findall(r'name="recorded" value="(.)"', (tmp_path / "j.xml").read_text()) == ["2"]
     reports = failure_reports(output)
@@ -296,12 +307,13 @@ def test_only_a_fixture_that_starts_another_cluster_is_left_out(tmp_path):
     assert "test_swept[sim]: 1 of" in output and "<4 setups>" in output
     assert "assert not 3" in reports["test_fails_in_the_repeat[sim]"]
     assert "the first was discarded for the cluster of `default`" in reports["test_fails_in_the_repeat[sim]"]
+    assert "Timeout" in reports["test_timeout_in_a_discarded_subtest[sim]"]
     assert "second run" not in reports["test_has_two_itself[sim]"]
     assert "Skipped" not in output and reports["test_fails_in_the_repeat[sim]"].count("their disks:") == 1
     assert "this test has had its cluster" in reports["test_has_two_itself[sim]"]
     assert remarks_in(output) == [
         ("background_task", "", "on_demand"),
-        ("catches_everything", " and 5 more", "default"),
+        ("catches_everything", " and 6 more", "default"),
         ("decorator", "", "everywhere"),
         ("fixture_first", " and 1 more", "on_default"),
         ("stuck_teardown", "", "waiter"),
