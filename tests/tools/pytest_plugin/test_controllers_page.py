@@ -17,6 +17,7 @@ def without_trace(report):
 
 
 @pytest.mark.slow
+@pytest.mark.real_starts
 def test_the_sample_failure_is_real(tmp_path):
     (tmp_path / "test_lost.py").write_text(dict(SAVED.findall(PAGE))["test_lost.py"])
     (sample,) = [block for block in code_blocks(PAGE, "text") if "AssertionError" in block]

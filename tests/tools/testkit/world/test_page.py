@@ -36,6 +36,7 @@ def changed(program: str, diff: str) -> str:
         ("reference/world.md", 1),
     ],
 )
+@pytest.mark.real_starts
 def test_the_page_is_true(tmp_path: Path, name: str, count: int) -> None:
     page = (DOCS / name).read_text(encoding="utf-8")
     commands, said = 0, ""
