@@ -142,7 +142,10 @@ def test_an_unknown_step_starts_nothing_and_the_steps_are_listed(
 @pytest.mark.medium
 def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "hangs")
-    with (tmp_path / "hangs").open("r+b", buffering=0) as hangs, start(tmp_path, HANGS="test-virtual test-medium") as ci:
+    with (
+        (tmp_path / "hangs").open("r+b", buffering=0) as hangs,
+        start(tmp_path, HANGS="test-virtual test-medium") as ci,
+    ):
         assert hangs.read(1) + hangs.read(1) == b"\n\n"
         ci.send_signal(signal.SIGTERM)
         ci.communicate()
