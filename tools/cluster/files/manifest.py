@@ -35,7 +35,6 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.claim import file_ownership_hint, ignore_in_git, refuse_store_or_peer_directory
 from shardkv.tools.cluster.files.peer_file import SETTINGS_FORMAT, read_versioned_toml, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
@@ -107,13 +106,6 @@ class GroupSpec:
         return cls(addresses, tuple(1 + secrets.randbelow(MAX_JSON_INTEGER // 4) for _ in addresses))
 
 
-class _NoSuchGroup(WrongCall, KeyError):
-    """An unknown gid. It is also a `KeyError`, which programs for earlier releases catch."""
-
-    def __str__(self) -> str:
-        return str(self.args[0])  # `KeyError` would put it in quotes
-
-
 @dataclass(frozen=True)
 class Manifest(Tuning):
     """The contents of `cluster.toml`. `write_manifest` stores it."""
@@ -157,10 +149,9 @@ class Manifest(Tuning):
         return list(self.addresses(gid))
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """Return the address of each peer of group `gid` by name, or of all peers if it is None. Raises `WrongCall`
-        if there is no such group."""
+        """Return the address of each peer of group `gid` by name, or of all peers if it is None."""
         if gid is not None and gid not in self.groups:
-            raise _NoSuchGroup(f"there is no group {gid!r}: the groups are {', '.join(map(str, sorted(self.groups)))}")
+            raise KeyError(f"there is no group {gid!r}: the groups are {', '.join(map(str, sorted(self.groups)))}")
         gids = sorted(self.groups) if gid is None else [gid]
         return {peer_name(g, peer): address for g in gids for peer, address in self.groups[g].address_by_peer.items()}
 

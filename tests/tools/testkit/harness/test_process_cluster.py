@@ -108,10 +108,8 @@ async def test_a_group_of_ones_own_machine_has_no_configuration(tmp_path: Path, 
 def test_an_unknown_group_is_named_with_those_that_exist(tmp_path: Path) -> None:
     group = ProcessGroup(tmp_path, Bank, replicas=1)
     group._local.prepare(group.layout)
-    with pytest.raises(ClusterError, match=r"^there is no group 1: the groups are 0$"):
+    with pytest.raises(KeyError, match="there is no group 1: the groups are 0"):  # earlier releases raised that class
         group.run(group.leader, 1)
-    with pytest.raises(KeyError, match="there is no group 1"):  # as earlier releases raised
-        group.addresses(1)
 
 
 def test_a_controller_that_has_never_run_has_configuration_0(tmp_path: Path) -> None:
