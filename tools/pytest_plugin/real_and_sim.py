@@ -68,14 +68,14 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """Repeat a test whose run has been discarded because it asked for two clusters."""
     __tracebackhide__ = True
     properties = list(item.user_properties)
-    with holding_subtest_reports(item) as swallowed:
+    with holding_subtest_reports(item) as raised:
         outcome = yield
     if (state := state_if_any(item)) is None or not state.is_discarded:
         return
+    if outcome.excinfo is not None:
+        raised.insert(0, outcome.excinfo[1])
     try:
-        repeat_discarded_call(
-            item, swallowed if outcome.excinfo is None else [outcome.excinfo[1], *swallowed], properties
-        )
+        repeat_discarded_call(item, raised, properties)
     except BaseException as error:  # tidy: it becomes the outcome of the call
         if not hasattr(outcome, "force_exception"):  # before pluggy 1.1
             raise

@@ -88,8 +88,8 @@ def holding_subtest_reports(item: Any) -> Iterator[list[BaseException]]:
 
 def repeat_discarded_call(item: Any, raised: list[BaseException], properties: list[tuple[str, object]]) -> None:
     """Tear down the function-scoped fixtures of a discarded run, set them up again, and call the test once more. Raise
-    what that call raises. `raised` has the exceptions of the discarded call and of its subtests, and `properties` are
-    the test's `user_properties` from before it.
+    what that call raises. `raised` has the exceptions of the discarded call and of its subtests, and gets those of the
+    teardown's subtests. `properties` are the test's `user_properties` from before the call.
 
     All this happens within the call phase, so pytest, a sweep and `--shrink` see only one run.
     """
@@ -118,8 +118,10 @@ def repeat_discarded_call(item: Any, raised: list[BaseException], properties: li
     _reset_for_next_run(item)
     hooks.pytest_runtest_setup(item=item)  # also after a timeout, because pytest's own teardown is still to come
     item.user_properties[:] = properties
-    if teardown.excinfo is not None and is_interruption(teardown.excinfo.value):
-        raise teardown.excinfo.value
+    if teardown.excinfo is not None:
+        raised.append(teardown.excinfo.value)
+    if (interruption := next(filter(is_interruption, raised), None)) is not None:
+        raise interruption
     hooks.pytest_runtest_call(item=item)
 
 

@@ -324,3 +324,33 @@ def test_only_a_fixture_that_starts_another_cluster_is_left_out(tmp_path):
 def test_a_discarded_run_has_not_missed_the_crash_that_was_asked_for(tmp_path):
     options = "-k", "swept and [sim", "--sim-crash", "server-1-0:save.done:1"
     assert "1 passed" in (output := run_test_file(tmp_path, PATTERNS, *options, others=True)), output
+
+
+TIMEOUT_IN_A_TEARDOWN = """
+import pytest, signal
+ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
+ALARMS = [signal.SIGALRM]
+
+@pytest.fixture(autouse=True)
+async def default(shardkv_both):
+    async with shardkv_both(**ONE):
+        yield
+
+@pytest.fixture
+def checks(subtests):
+    yield
+    with subtests.test("teardown"):
+        if ALARMS:
+            signal.raise_signal(ALARMS.pop())
+
+@pytest.mark.timeout(600, method="signal")
+async def test_it(shardkv_both, checks):
+    async with shardkv_both(**ONE):
+        pass
+"""
+
+
+@pytest.mark.slow
+def test_a_timeout_in_a_subtest_of_a_discarded_teardown_fails_the_test(tmp_path):
+    output = run_test_file(tmp_path, TIMEOUT_IN_A_TEARDOWN, "-k", "[sim", others=True)
+    assert "1 failed" in output and "Timeout" in failure_reports(output)["test_it[sim]"], output
