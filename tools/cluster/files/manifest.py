@@ -149,7 +149,8 @@ class Manifest(Tuning):
         return list(self.addresses(gid))
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """Return the address of each peer of group `gid` by name, or of all peers if it is None."""
+        """Return the address of each peer of group `gid` by name, or of all peers if it is None. Raises `KeyError` if
+        there is no such group."""
         if gid is not None and gid not in self.groups:
             raise KeyError(f"there is no group {gid!r}: the groups are {', '.join(map(str, sorted(self.groups)))}")
         gids = sorted(self.groups) if gid is None else [gid]

@@ -65,7 +65,8 @@ class Cluster(ABC):
     The fixture `shardkv_both` starts one. It is also the base class of `ProcessCluster` and `SimCluster`.
 
     Peers are named `server-GROUP-PEER`, and group 0 are the controllers. A call raises `ClusterError` if there is no
-    such peer or group, if the peer is not in the state that the call needs, or after `limit_s` seconds.
+    such peer or group, if the peer is not in the state that the call needs, or after `limit_s` seconds. On real
+    processes that `shardkv_both` has not started, an unknown group raises `KeyError`.
     """
 
     def __init__(self) -> None:
