@@ -240,6 +240,15 @@ def test_a_run_ends_with_cpu_times_and_only_the_sweeps_of_failed_tests(tmp_path:
     assert (orphan > 0.15) != ("The CPU times lack processes that nobody waited for" in said)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ["--cpu-times=test_it.py", "--cpu-times=.", "--long-cases=0"])
+def test_a_mistaken_option_is_refused_and_overwrites_no_test(option: str, tmp_path: Path) -> None:
+    (test := tmp_path / "test_it.py").write_text("def test_it(): pass")
+    done = with_our_conftest(tmp_path, option)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR and option.partition("=")[0] in done.stderr
+    assert test.read_text() == "def test_it(): pass"
+
+
 @pytest.mark.parametrize(("worker", "third"), [(0, 0), (2, 2), (4, 1)])  # 4 took the place of one that crashed
 def test_each_worker_has_ports_of_its_own(worker: int, third: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(PORT_SLICE_ENV_VAR, f"{worker}/3")

@@ -35,6 +35,8 @@ def beyond_the_sample(items: list[pytest.Item], most: int) -> list[pytest.Item]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Apply `--long-cases`."""
     if (most := config.getoption("--long-cases")) is not None:
+        if most < 1:
+            raise pytest.UsageError(f"--long-cases must be at least 1, not {most}")
         left_out = set(beyond_the_sample(items, most))
         config.hook.pytest_deselected(items=list(left_out))
         items[:] = [item for item in items if item not in left_out]

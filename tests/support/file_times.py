@@ -36,6 +36,8 @@ class CpuTimes:
         self._table: Path | None = None
         if (name := config.getoption("--cpu-times")) and not hasattr(config, "workerinput"):
             self._table = Path(name).absolute()
+            if self._table.suffix == ".py" or self._table.is_dir():  # the option has taken the next word for its value
+                raise pytest.UsageError(f"--cpu-times needs a file for its table, such as times.tsv, and not {name}")
             self._table.parent.mkdir(parents=True, exist_ok=True)
             self._table.write_text("", encoding="utf-8")
 
