@@ -14,7 +14,7 @@ import pytest
 import shardkv.disks
 from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE, read_record
 from shardkv.tools.inspect.verdict.run_checks import judge
-from shardkv.tools.pytest_plugin.failure_facts import TokenRedactor
+from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from tests.support.chromium import chromium
 from tests.support.inner_pytest import failure_reports, run_test_file
 from tests.tools.page_contents import PageContents

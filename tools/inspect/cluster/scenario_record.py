@@ -12,6 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
+from shardkv.tools.common.client_calls import RecordedCalls
 from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.user_files import read_text
 
@@ -67,6 +68,7 @@ class ScenarioRecord:
     is_virtual: bool = False
     run: str = ""
     failure: FailedTest | None = None
+    client_calls: RecordedCalls = field(default_factory=RecordedCalls)
 
     @property
     def raised_ms(self) -> int:
@@ -106,8 +108,12 @@ _field_types = lru_cache(get_type_hints)
 
 def _typed_value_from_json(kind: Any, value: Any) -> Any:
     """Build a value of this type from its JSON. Raises `ValueError`, `TypeError` or `KeyError` if it does not fit."""
-    if isinstance(kind, type) and is_dataclass(kind):
-        return kind(**{name: _typed_value_from_json(hint, value[name]) for name, hint in _field_types(kind).items()})
+    if isinstance(kind, type) and is_dataclass(kind) and type(value) is dict:
+        # The record of an older release lacks the newer fields, which have defaults.
+        hints = {name: hint for name, hint in _field_types(kind).items() if name in value}
+        return kind(**{name: _typed_value_from_json(hint, value[name]) for name, hint in hints.items()})
+    if get_origin(kind) is dict and type(value) is dict:
+        return {key: _typed_value_from_json(get_args(kind)[1], item) for key, item in value.items()}
     if get_origin(kind) is list and type(value) is list:
         return [_typed_value_from_json(get_args(kind)[0], item) for item in value]
     if type(None) in get_args(kind):

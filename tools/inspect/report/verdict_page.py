@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from shardkv.tools.common.client_calls import CallEffects
 from shardkv.tools.common.failure_page import page_with_failure, step_cards
 from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
@@ -20,6 +21,7 @@ from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord, read_record
 from shardkv.tools.inspect.history.write_activity import read_activity
 from shardkv.tools.inspect.incidents.unusual_writes import mass_write_incidents
+from shardkv.tools.inspect.report.calls_page import page_with_calls
 from shardkv.tools.inspect.report.failed_test_page import failure_moment
 from shardkv.tools.inspect.report.incident_cards import CardBuilder
 from shardkv.tools.inspect.report.log_browser import log_browser
@@ -94,7 +96,8 @@ class VerdictWithMassWrites:
         whole = self._timeline(events, record, redact, hide) if self._traces else Page("What happened", [])
         whole = self._with_verdict(whole)
         if record and record.failure:
-            return page_with_failure(whole, record.failure, record.run, record.steps, failure_moment(record, events))
+            whole = page_with_failure(whole, record.failure, record.run, record.steps, failure_moment(record, events))
+            return page_with_calls(whole, record, CallEffects())
         return whole
 
     def _with_verdict(self, whole: Page) -> Page:
