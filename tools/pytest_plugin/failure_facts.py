@@ -33,9 +33,11 @@ MAX_EXCERPT_LINE_CHARS = 200
 
 def prepare_page(
     item: pytest.Item, call: Any, report: pytest.TestReport, subjects: Sequence[PageSubject]
-) -> Callable[[], str]:
+) -> Callable[[], tuple[str, list[str]]]:
     """Write a record beside the disks of each cluster. Return the function that draws the page, which keeps no cluster
-    or world in memory. If there are several clusters, the page shows the one that the test acted on last."""
+    or world in memory. If there are several clusters, the page shows the one that the test acted on last.
+
+    That function returns the HTML, and lines for the test's report. Both are without secrets."""
     clusters = [cluster for subject in subjects if (cluster := subject.cluster()) is not None]
     error = call.excinfo.value if call.excinfo is not None else None
     errors = [] if error is None else _exception_path_to_first_leaf(error)
@@ -60,7 +62,7 @@ def prepare_page(
         if (its_last_ms := max((step.time_ms for step in record.steps), default=0)) >= last_step_ms:
             last_step_ms = its_last_ms
             draw = partial(_cluster_page, folder, record, secrets)
-    return lambda: secrets.hide(draw().html())
+    return lambda: (secrets.hide(draw().html()), [])
 
 
 def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) -> Page:

@@ -34,8 +34,10 @@ PAGE_RENDER_TIMEOUT_S = 20.0
 """The time limit for each step of making a page: preparing, drawing and writing it."""
 PAGE_REPORT_ATTR = "shardkv_page"
 """The report attribute that carries the page: a dict with the `key` of its test function, and the `html` or a
-`problem`. It has neither if the process has drawn a page for that function already."""
+`problem`. It has neither if the process has drawn a page for that function already. With the `html` come `lines`, which
+the report shows before the page's path."""
 _PLUGIN_NAME = "shardkv-failure-pages"
+_Draw = Callable[[], tuple[str, list[str]]]
 
 
 class _TooSlow(BaseException):
@@ -120,7 +122,7 @@ class _FailurePages:
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
-        self.waiting: WeakKeyDictionary[pytest.TestReport, Callable[[], str]] = WeakKeyDictionary()
+        self.waiting: WeakKeyDictionary[pytest.TestReport, _Draw] = WeakKeyDictionary()
         """The function that draws the page, for each report that may still be logged."""
         self._drawn: set[str] = set()
         self._written: dict[str, Path] = {}
@@ -140,16 +142,18 @@ class _FailurePages:
             self._draw(draw, page)
         if not (hasattr(self._config, "workerinput") or option_value(self._config, "--sim-reports")):
             delattr(report, PAGE_REPORT_ATTR)
-            report.sections.append((REPORT_SECTION_TITLE, self._publish(report.nodeid, page)))
+            report.sections.append((REPORT_SECTION_TITLE, page.get("lines", "") + self._publish(report.nodeid, page)))
 
-    def _draw(self, draw: Callable[[], str], page: dict[str, str]) -> None:
+    def _draw(self, draw: _Draw, page: dict[str, str]) -> None:
         # Attempts count, not pages, so that the limit also bounds the time.
         if len(self._drawn) >= MAX_PAGES_PER_RUN:
             page["problem"] = _too_many_pages_message()
             return
         self._drawn.add(page["key"])
         with _catching_page_errors(page):
-            page["html"] = _escape_lone_surrogates(draw())
+            html, lines = draw()
+            page["html"] = _escape_lone_surrogates(html)
+            page["lines"] = _escape_lone_surrogates("".join(f"{line}\n" for line in lines))
 
     def _publish(self, test: str, page: dict[str, str]) -> str:
         """Write a page if it is within the limits, and return the line for its report."""
