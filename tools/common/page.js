@@ -15,7 +15,7 @@ function element(tag, children = [], properties = {}) {
 const facts = (pairs) => element("dl", pairs.filter(([, value]) => value !== "" && value !== null)
   .flatMap(([name, value]) => [element("dt", name), element("dd", value)]));
 
-/* --- the selection: item, range, zoom, group, tab, find, and what a widget adds. All values are strings. --- */
+/* --- the selection: item, range, zoom, group, topic, tab, find, and what a widget adds. All values are strings. --- */
 
 let selection = {};
 const panes = [];
@@ -49,15 +49,16 @@ function selectOnly(values) {
 
 /* A search is for the whole run, unless the reader has chosen the range. */
 function search(changes) {
-  select({ ...selection.around && { range: "", group: "", around: "" }, item: "", ...changes }, true);
+  select({ ...selection.around && { range: "", group: "", topic: "", around: "" }, item: "", ...changes }, true);
 }
 
 function selectionOf(card) {
-  if (card.view) return { item: card.item, around: card.item, zoom: card.view[0] ? rangeText(card.view) : "", tab: card.tab };
+  const { item, tab, topic } = card;
+  if (card.view) return { item, around: item, zoom: card.view[0] ? rangeText(card.view) : "", tab, topic };
   const ends = card.during ?? card.within, whole = axis.end - axis.begin;
   const margin = ends && Math.max((ends[1] - ends[0]) / 4, Math.min(whole / 15, 10));
   const range = ends && ends[1] - ends[0] < whole ? rangeText([ends[0] - margin, ends[1] + margin]) : "";
-  return { item: card.item, around: card.item, range, group: card.groups.length === 1 ? card.groups[0] : "", tab: card.tab };
+  return { item, around: item, range, group: card.groups.length === 1 ? card.groups[0] : "", tab };
 }
 
 function selectItem(item) {
@@ -100,21 +101,28 @@ function drawBar() {
   }
   by("find").value = selection.find ?? "";
   const times = range?.map((at) => timeText(at, (range[1] - range[0]) / 10)).join(" to ");
-  for (const [id, text] of [["range", times], ["only", selection.group]]) {
+  const topic = document.querySelector(".panel:not([hidden]) [data-topics]") && selection.topic;
+  for (const [id, text] of [["range", times], ["only", selection.group], ["topic", topic]]) {
     Object.assign(by(id), { hidden: !text, textContent: `${text} ✕` });
   }
+}
+
+function rowDetail(row) {
+  const table = row.closest("table"), names = all("th", table), [details, source] = JSON.parse(row.dataset.more ?? "[[]]");
+  const code = new Map(Object.entries(JSON.parse(table.dataset.excerpts ?? "{}"))).get(source);
+  return [facts([...[...row.cells].map((cell, column) => [names[column].textContent, cell.textContent]), ...details]),
+    ...code ? [element("small", source), element("pre", code)] : [], ...stateAt(row.dataset.at)];
 }
 
 function drawTables() {
   const words = searchWords(), [from, to] = rangeOf(selection.range) ?? [-Infinity, Infinity];
   tableRows.forEach(([row, text], place) => {
-    const fits = words.every((word) => text.includes(word)), { at, group } = row.dataset;
+    const fits = words.every((word) => text.includes(word)), { at, group, topics } = row.dataset;
     if (at === undefined) return row.classList.toggle("hit", words.length > 0 && fits);
-    row.hidden = !fits || at < from || at > to || Boolean(group && selection.group && group !== selection.group);
+    const isOffTopic = Boolean(topics && selection.topic) && !JSON.parse(topics).includes(selection.topic);
+    row.hidden = !fits || isOffTopic || at < from || at > to || Boolean(group && selection.group && group !== selection.group);
     row.ariaCurrent = selection.item === `row-${place}`;
-    if (selection.item !== `row-${place}`) return;
-    const names = all("th", row.closest("table"));
-    showDetail([facts([...row.cells].map((cell, column) => [names[column].textContent, cell.textContent])), ...stateAt(at)]);
+    if (selection.item === `row-${place}`) showDetail(rowDetail(row));
   });
   for (const table of all(".events")) {
     table.caption.textContent = `${all("tbody tr:not([hidden])", table).length} of ${table.tBodies[0].rows.length} events`;
@@ -123,7 +131,8 @@ function drawTables() {
   const card = selectedCard();
   if (card?.view && !words.length) {
     requestAnimationFrame(() => {  /* the chart must have its height first */
-      const row = all(".events tr.bad").findLast((one) => one.dataset.at <= card.during[1] + 1e-6), panel = row?.closest(".panel");
+      const marked = all(`.panel:not([hidden]) .events tr.${card.tone}:not([hidden])`);
+      const row = marked.findLast((one) => one.dataset.at <= card.during[1] + 1e-6) ?? marked[0], panel = row?.closest(".panel");
       if (row) panel.scrollTop += row.getBoundingClientRect().bottom - panel.getBoundingClientRect().bottom + panel.clientHeight / 5;
     });
   }
@@ -168,6 +177,7 @@ document.addEventListener("click", ({ target }) => {
 by("find").oninput = () => search({ find: by("find").value });
 by("range").onclick = () => select({ range: "", zoom: "" });
 by("only").onclick = () => select({ group: "" });
+by("topic").onclick = () => select({ topic: "" });
 
 panes.push(drawDetail, drawBar, drawTables);
 document.body.classList.add("framed");

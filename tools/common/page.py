@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 MAX_DRAWN_SPANS = 4000
 """The approximate maximum number of spans drawn in one block of lanes. Above it, narrow spans are merged."""
 MAX_TABLE_ROWS = 2000
-"""The maximum number of rows that a page shows of one table. A longer table shows its last rows."""
+"""The usual maximum number of rows that a page shows of one table. A longer table shows its last rows."""
 MAX_UNFOLDED_INCIDENTS = 5
 """How many incidents a page shows before it folds the rest."""
 COLOUR_PALETTE = (
@@ -322,17 +322,27 @@ def group_heading(gid: int) -> str:
 
 class Row(NamedTuple):
     """One row of a `Grid`. `at` is its time on the page's chart, `bad` marks a row that reports a problem, and `group`
-    is the heading of the lanes that it belongs to."""
+    is the heading of the lanes that it belongs to.
+
+    The other fields are for a row with a time. `tone` is "warn", "step" or empty. A row with `topics` is hidden while a
+    card's `topic` is chosen that is not among them. Selecting the row shows its `details`, and the grid's excerpt of
+    its `source`.
+    """
 
     cells: tuple[str, ...]
     at: float | None = None
     bad: bool = False
     group: str = ""
+    tone: str = ""
+    topics: Sequence[str] | None = None
+    details: Sequence[tuple[str, str]] = ()
+    source: str = ""
 
 
 @dataclass
 class Grid:
-    """A table as data, for pages, terminals and docs. The first `words` columns have words, the others numbers."""
+    """A table as data, for pages, terminals and docs. The first `words` columns have words, the others numbers. A page
+    shows `text` below it. `excerpts` has the code at each `source` of a row."""
 
     form: ClassVar[str] = "grid"
     title: str
@@ -340,6 +350,9 @@ class Grid:
     words: int = 1
     rows: list[Row] = field(default_factory=list)
     tab: str = ""
+    text: str = ""
+    excerpts: Mapping[str, str] = field(default_factory=dict)
+    most_rows: int = MAX_TABLE_ROWS
 
     def add(self, *cells: str, at: float | None = None, bad: bool = False, group: str = "") -> None:
         """Append a row with one cell for each column. `Row` describes the other arguments."""
@@ -347,8 +360,8 @@ class Grid:
         self.rows.append(Row(cells, at, bad, group))
 
     def shown(self) -> list[Row]:
-        """Return the rows that appear on a page: the last `MAX_TABLE_ROWS`."""
-        return self.rows[-MAX_TABLE_ROWS:]
+        """Return the rows that appear on a page: the last `most_rows`."""
+        return self.rows[-self.most_rows :]
 
     def markdown(self) -> str:
         """Render the table as Markdown, with the numeric columns aligned right."""
@@ -480,7 +493,7 @@ class Card(NamedTuple):
     On the chart's axis, `during` is the range that it certainly covers, and `within` the wider range that it may cover.
     It is drawn across its `groups` with its `label`. Selecting it flags its `lanes`, opens its `tab`, and shows its
     `details`, `excerpts` and `commands`, each with a caption. With a `view`, selecting it also zooms the chart to that
-    range.
+    range, and hides the rows that are not about its `topic`.
     """
 
     title: str
@@ -498,10 +511,11 @@ class Card(NamedTuple):
     doubt: str = ""
     excerpts: Sequence[tuple[str, str]] = ()
     view: tuple[float, float] | None = None
+    topic: str = ""
 
     def for_script(self) -> dict[str, Any]:
         """Return the fields that the page's JavaScript needs to draw and select this card."""
-        names = ("tone", "during", "within", "label", "groups", "lanes", "tab", "view")
+        names = ("tone", "during", "within", "label", "groups", "lanes", "tab", "view", "topic")
         return {name: getattr(self, name) for name in names} | {"doubt": bool(self.doubt)}
 
 
