@@ -90,7 +90,7 @@ function drawDetail() {
   if (shown.hidden) by("detail").scrollTop = 0;
   for (const article of all("#detail article")) article.hidden = article !== shown;
   for (const { button, item } of cards) button.ariaCurrent = item === selection.item;
-  selectedCard()?.button.closest("details")?.setAttribute("open", "");
+  for (const list of all("aside details")) list.open ||= list.contains(selectedCard()?.button ?? null);
 }
 
 function drawBar() {

@@ -493,7 +493,8 @@ class Card(NamedTuple):
     On the chart's axis, `during` is the range that it certainly covers, and `within` the wider range that it may cover.
     It is drawn across its `groups` with its `label`. Selecting it flags its `lanes`, opens its `tab`, and shows its
     `details`, `excerpts` and `commands`, each with a caption. With a `view`, selecting it also zooms the chart to that
-    range, and hides the rows that are not about its `topic`.
+    range, and hides the rows that are not about its `topic`. An incident has the lesser cards in `folded` below it,
+    under `folded_heading`.
     """
 
     title: str
@@ -512,6 +513,8 @@ class Card(NamedTuple):
     excerpts: Sequence[tuple[str, str]] = ()
     view: tuple[float, float] | None = None
     topic: str = ""
+    folded_heading: str = ""
+    folded: Sequence[Card] = ()
 
     def for_script(self) -> dict[str, Any]:
         """Return the fields that the page's JavaScript needs to draw and select this card."""

@@ -62,7 +62,7 @@ function drawRate(track, counts, peaks) {
     return `M${(rates.begin + bar * step - from) * scale} ${base}v${height}h${across}V${base}`;
   }).join("")));
   const deletes = [...sums.values()].reduce((total, sum) => total + sum[1], 0);
-  const labels = [`peak ${number(Number((peaks[0] / step).toPrecision(3)))}/s`, `${number(deletes)} delete requests`];
+  const labels = [`peak ${number(Number((peaks[0] / step).toPrecision(3)))}/s`, `${number(deletes)} delete request${deletes === 1 ? "" : "s"}`];
   all("small", track).forEach((label, side) => { label.textContent = peaks[side] ? labels[side] : ""; });
   track.title = `Each bar is the mean of ${number(step)} s, on a square-root scale. Refused and repeated requests count too.`;
   return peaks;
