@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import takewhile
 
 from shardkv.tools.common.client_calls import NO_EFFECT, TOOK_EFFECT, CallEffects
+from shardkv.tools.common.failed_test import shortened
 from shardkv.tools.common.page import (
     COLOUR_MUTED,
     COLOUR_NEUTRAL,
@@ -32,6 +33,8 @@ MAX_UNGROUPED_CLIENTS = 4
 """More clients than this get a heading in the chart, under which their lanes can be folded."""
 MAX_DETAILS = 20
 """How many writes, changes or calls the pane of details lists."""
+MAX_FAILURE_CHARS = 60
+"""The length of the error in the table. The headline has more of it."""
 TIME_SLACK_MS = 1
 """The failure's time is cut to whole milliseconds, and those of calls are not."""
 CALL_SPAN_KINDS = (
@@ -110,15 +113,15 @@ def _position(axis: Axis, time_ms: float | None) -> float:
 
 def _maybe_card(maybes: Sequence[JoinedCall], record: ScenarioRecord, axis: Axis) -> Card:
     last, excerpts = maybes[-MAX_DETAILS:], record.client_calls.excerpts
-    sources = dict.fromkeys(one.call.source for one in last)
+    sources, first = dict.fromkeys(one.call.source for one in last), _position(axis, last[0].call.begin_ms)
     return Card(
         maybe_title(len(maybes)),
         f"{listed(list(dict.fromkeys(one.place for one in maybes)))}.",
         tone="warn",
-        during=(_position(axis, maybes[0].call.begin_ms), _position(axis, maybes[-1].call.end_ms)),
+        during=(first, first),
         label="Maybe",
         tab=CALLS_TAB,
-        details=[(time_of_day(round(one.call.begin_ms)), "\n".join([one.place, *one.log_says()])) for one in last],
+        details=[(one.call.client, "\n".join([one.place, *one.log_says()])) for one in last],
         excerpts=[(source, excerpts[source]) for source in sources if excerpts.get(source)],
     )
 
@@ -148,9 +151,11 @@ def _calls_table(
     """Return the table of the calls, the test's steps and its failure. `topics` has the calls that each card shows."""
     assert record.failure
     columns = ["time", "line", "call", "the caller was told", *["the log says"] * bool(effects.of_calls)]
+    # The table is narrow, so it leaves out the minute in which the test failed.
+    minute = time_of_day(record.raised_ms)[: len("00:00:")]
 
     def row(time_ms: float, *texts: str) -> Row:
-        cells = (time_of_day(round(time_ms)), *texts, "", "")[: len(columns)]
+        cells = (time_of_day(round(time_ms)).removeprefix(minute), *texts, "", "")[: len(columns)]
         return Row(cells, _position(axis, time_ms), source=texts[0])
 
     # Calls from before the oldest recorded one are missing, so the steps of that time would mislead.
@@ -169,7 +174,7 @@ def _calls_table(
         )
         rows.append((call.begin_ms, made))
     source = record.failure.source or record.failure.raised_at
-    failure = row(record.raised_ms, source, "the test fails", record.failure.headline())
+    failure = row(record.raised_ms, source, "the test fails", shortened(record.failure.headline(), MAX_FAILURE_CHARS))
     rows.append((record.raised_ms + TIME_SLACK_MS, failure._replace(bad=True)))
     return Grid(
         CALLS_TAB,
@@ -186,7 +191,7 @@ def _call_details(one: JoinedCall) -> Iterator[tuple[str, str]]:
     """Yield what a call's row has no room for."""
     yield "client", one.call.client
     if one.call.end_ms is not None:
-        yield "ended", time_of_day(round(one.call.end_ms))
+        yield "lasted", f"{(one.call.end_ms - one.call.begin_ms) / 1000:.3f} s"
     for effect in one.effects[:MAX_DETAILS]:
         if effect.verdict in (TOOK_EFFECT, NO_EFFECT):
             repeats = f"; {pluralize(effect.repeats, 'repeat')} of it changed nothing" if effect.repeats else ""
@@ -202,5 +207,5 @@ def _limits(record: ScenarioRecord, effects: CallEffects) -> Iterator[str]:
         yield f"The record has dropped {pluralize(dropped, 'older call')}."
     yield (
         "Only the calls of cluster.client() and cluster.controller_client() are recorded. Those of other clients "
-        "(a workload's, shardkv.connect, other processes) are not; the tab Log has their writes too."
+        "(a workload's, shardkv.connect, other processes) are not; look for their writes in the tab Log."
     )

@@ -46,7 +46,7 @@ class JoinedCall(NamedTuple):
         call = self.call
         if call.end_ms is None:
             return "has not returned"
-        return f"raises {call.error} after {(call.end_ms - call.begin_ms) / 1000:.3f} s" if call.error else call.answer
+        return f"raises {call.error}" if call.error else call.answer
 
     def log_says(self, first: Collection[str] = (), most: int = MAX_LISTED, arrow: str = "→") -> list[str]:
         """Say what became of each write. It lists `most` writes and `most` changes of each, and prefers those of the
@@ -61,7 +61,9 @@ class JoinedCall(NamedTuple):
                     f"{'' if self.call.keys == [one.key] else one.key} {one.old} {arrow} {one.new}".lstrip()
                     for one in sorted(effect.changes, key=lambda one: one.key not in first)
                 ]
-                lines.append(f"{TOOK_EFFECT}, entry {effect.index}: {listed(changes, most)}".removesuffix(": "))
+                # The changes of a call that has answered speak for themselves.
+                verdict = "" if self.call.answer and changes else f"{TOOK_EFFECT}, "
+                lines.append(f"{verdict}entry {effect.index}: {listed(changes, most)}".removesuffix(": "))
             else:
                 entry = f", entry {effect.index}" if effect.verdict == NO_EFFECT else ""
                 lines.append(f"{effect.verdict}{entry}: {effect.why}".removesuffix(": "))

@@ -87,13 +87,13 @@ def first_rows(page):
 
 def test_the_table_has_the_calls_among_the_faults_and_ends_with_the_failure():
     assert [row.cells for row in table_of(page_of(REPEATED_ADD)).rows] == [
-        ("00:00:01.000", "jobs.py:17", "add(other, 5)", "5", "took effect, entry 3: none → 5"),
-        ("00:00:02.000", "test_a.py:4", "kill server-1-0", "", ""),
-        ("00:00:02.000", "jobs.py:17", "add(n, 5)", "raises Maybe after 0.500 s", "took effect, entry 4: none → 5"),
-        ("00:00:03.000", "jobs.py:17", "add(n, 5)", "raises Maybe after 0.500 s", "no entry"),
-        ("00:00:04.000", "jobs.py:17", "add(n, 5)", "10", "took effect, entry 5: 5 → 10"),
-        ("00:00:05.000", "jobs.py:37", "get(n)", "b'10'", ""),
-        ("00:00:09.000", "test_a.py:9", "the test fails", "10, not 5", ""),
+        ("01.000", "jobs.py:17", "add(other, 5)", "5", "entry 3: none → 5"),
+        ("02.000", "test_a.py:4", "kill server-1-0", "", ""),
+        ("02.000", "jobs.py:17", "add(n, 5)", "raises Maybe", "took effect, entry 4: none → 5"),
+        ("03.000", "jobs.py:17", "add(n, 5)", "raises Maybe", "no entry"),
+        ("04.000", "jobs.py:17", "add(n, 5)", "10", "entry 5: 5 → 10"),
+        ("05.000", "jobs.py:37", "get(n)", "b'10'", ""),
+        ("09.000", "test_a.py:9", "the test fails", "10, not 5", ""),
     ]
 
 
