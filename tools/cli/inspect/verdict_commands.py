@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import shutil
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, fields
 from pathlib import Path
 
 import click
@@ -20,7 +20,7 @@ from shardkv.tools.cli.inspect.commands import (
 )
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure
 from shardkv.tools.inspect.checks.findings import Verdict
-from shardkv.tools.inspect.checks.incident import MASS_WRITE_KINDS
+from shardkv.tools.inspect.checks.incident import MASS_WRITE_KINDS, Incident
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.report.verdict_text import finding_title, verdict_lines
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
@@ -95,7 +95,8 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
 
 def _as_json(found: Verdict, further: str | None, *, is_plain: bool) -> Row:
     row = {key: value for key, value in asdict(found).items() if key != "gaps"}
-    incidents = {"found": row["incidents"], "not_looked_for": MASS_WRITE_KINDS if is_plain else (), "command": further}
+    listed = [{field.name: one[field.name] for field in fields(Incident)} for one in row["incidents"]]
+    incidents = {"found": listed, "not_looked_for": MASS_WRITE_KINDS if is_plain else (), "command": further}
     return row | {"suspects": found.suspects, "incidents": incidents}
 
 

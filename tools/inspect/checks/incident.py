@@ -21,6 +21,7 @@ _SEVERITY_RANK_BY_KIND: dict[IncidentKind, int] = {
     "lost-contact": 3,
     "ended-together": 4,
 }
+_RANK_OF_SIMILAR_RUNS, _RANK_OF_MOSTLY_NEW_KEYS = 5, 6
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,36 @@ class Incident:
     finding: str | None = None
 
 
+@dataclass(frozen=True)
+class MassWriteIncident(Incident):
+    """A run that deleted or overwrote many keys. The JSON has none of the fields that this class adds.
+
+    `place` and `key_range` are phrases, such as "under user/" and "from user/1 to user/9". `is_mostly_new` means that
+    most of the keys were created after the run began. The largest run of a kind and top prefix has the others in
+    `similar`. Those are incidents too, with `is_folded` set.
+    """
+
+    place: str = ""
+    key_range: str = ""
+    is_mostly_new: bool = False
+    similar: tuple[MassWriteIncident, ...] = ()
+    is_folded: bool = False
+
+
+def is_folded(one: Incident) -> bool:
+    """Return whether the page shows `one` below the card of a larger run, instead of giving it a card."""
+    return isinstance(one, MassWriteIncident) and one.is_folded
+
+
+def _severity_rank(one: Incident) -> int:
+    if isinstance(one, MassWriteIncident):
+        if one.is_mostly_new:
+            return _RANK_OF_MOSTLY_NEW_KEYS
+        if one.similar or one.is_folded:
+            return _RANK_OF_SIMILAR_RUNS
+    return _SEVERITY_RANK_BY_KIND[one.kind]
+
+
 def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
     """Return the incidents sorted worst first: by the rank of their kind, then ongoing before ended, then by number of
     keys or by duration.
@@ -60,9 +91,12 @@ def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
     Among outages, which share their rank with "not-served" and "no-space", two criteria come right after the rank.
     Those of shard groups come first, since clients rarely notice an outage of the controllers. Then proven outages come
     before doubtful ones.
+
+    Mass writes with similar runs follow all other kinds, and those of mostly new keys come last. In both of these
+    ranks, the folded runs follow the others.
     """
 
-    def rank(one: Incident) -> tuple[int, bool, bool, bool, int]:
+    def rank(one: Incident) -> tuple[int, bool, bool, bool, bool, int]:
         is_outage = _SEVERITY_RANK_BY_KIND[one.kind] == _SEVERITY_RANK_BY_KIND["outage"]
         lasted_ms = 0
         if one.since_ms and one.until_ms:
@@ -71,7 +105,8 @@ def rank_incidents(incidents: Iterable[Incident]) -> tuple[Incident, ...]:
             lasted_ms = one.latest_ms - one.earliest_ms
         is_of_controllers, is_unproven = is_outage and one.groups == (0,), is_outage and bool(one.doubt)
         return (
-            _SEVERITY_RANK_BY_KIND[one.kind],
+            _severity_rank(one),
+            is_folded(one),
             is_of_controllers,
             is_unproven,
             not one.ongoing,

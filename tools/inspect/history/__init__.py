@@ -12,6 +12,7 @@ All keys. A *run* is one client's writes of one kind, without a long pause:
     recent_writes    adds to that list what it may lack
     write_run_names  names a run, and builds the command that undoes it
     mass_writes      finds the mass deletes and loads among the runs
+    destroyed_keys   counts the different keys that each run destroyed, and the older ones among them
     related_runs     finds the runs that may belong to the same accident
 
 Statistics:

@@ -2,37 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.text.formatting import Row
 
 TIME_BUCKET_MS = 100
 
 
-class BulkRequests(NamedTuple):
-    """One client's bulk requests of the `kind` "delete" or "load" in one time bucket. `token` and the key bounds
-    `lowest` and `highest` are in hex."""
-
-    kind: str
-    client: int
-    token: str
-    keys: int
-    lowest: str
-    highest: str
-
-
 class TimeBucket(NamedTuple):
     """The numbers of keys that requests wrote and deleted in the `TIME_BUCKET_MS` from `time_ms` on. They count the
-    keys named, whatever the outcome. `last` is the index of the bucket's last entry."""
+    keys named, whatever the outcome. `last` is the index of the bucket's last entry. `has_deletes` and
+    `has_loads` say whether it has requests of these kinds of runs."""
 
     time_ms: int
     last: int
     written: int
     deleted: int
-    bulk: Sequence[BulkRequests] = ()
+    has_deletes: bool
+    has_loads: bool
+
+    @classmethod
+    def of(cls, row: Row) -> TimeBucket:
+        """Build a bucket from a row of `request_counts.count_requests`."""
+        kinds = {kind for kind, *_ in row["bulk"]}
+        return cls(row["time_ms"], row["last"], row["written"], row["deleted"], "delete" in kinds, "load" in kinds)
 
 
 @dataclass
@@ -68,7 +65,7 @@ def _count_group_writes(group: GroupHistory, found: WriteActivity) -> None:
             continue
         try:
             rows = ask("activity", trace.place, first=done + 1, last=last, tick_ms=TIME_BUCKET_MS)
-            ticks += [TimeBucket(**row)._replace(bulk=[BulkRequests(*one) for one in row["bulk"]]) for row in rows]
+            ticks += [TimeBucket.of(row) for row in rows]
         except Unreadable as error:
             problem = error.message
             continue

@@ -266,8 +266,8 @@ def _spool_group_writes(
     done = 0
     done_offsets = [0] * len(files)
     complete_after = None if newest.last.index else 0  # empty logs lack nothing
-    # A quick look saves the time to ask each peer how far back it reaches.
-    for place, last in _peers_to_read(group, whole_past=not options["around"]):
+    # A quick look saves the time to ask each peer how far back it reaches, unless an observer needs every write.
+    for place, last in _peers_to_read(group, whole_past=not options["around"] or "values_of" in options):
         if last <= done:  # earlier peers had all of its entries
             continue
         reporting = {} if is_address(place) else {"progress": True}  # a peer before 0.10.0 refuses the option

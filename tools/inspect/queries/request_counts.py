@@ -25,9 +25,10 @@ _DELETE_OR_TXN_PREFIXES = encoded_prefixes(lambda kind: kind.cls in (Delete, Tra
 def count_requests(directory: Path, first: int, last: int, tick_ms: int) -> Iterator[Row]:
     """Count the keys that the entries `first` to `last` ask to write or delete, in time buckets of `tick_ms`.
 
-    Yield the fields of `write_activity.TimeBucket` for each bucket that has such a request. Every key that a
-    transaction names and does not delete counts as written. Entries that cannot be read are left out. Raises
-    `StoreError`.
+    Yield {time_ms, last, written, deleted, bulk} for each bucket that has such a request: see
+    `write_activity.TimeBucket`. `bulk` has [kind, client, token, keys, lowest, highest] for each client's deletes and
+    loads, all of which the command of 1.0.0 needs from a running peer. Every key that a transaction names and does not
+    delete counts as written. Entries that cannot be read are left out. Raises `StoreError`.
     """
     with open_log(directory) as peer:
         source = EntrySource(peer, first)

@@ -1,16 +1,17 @@
-"""The cards that the HTML page lists beside its chart: incidents, lesser failures, and changes of configuration or
+"""The cards that the HTML page lists beside its chart: incidents, interruptions of peers, and changes of configuration or
 membership."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from math import inf
 from pathlib import Path
 
 from shardkv.shell import command
 from shardkv.tools.common.page import Axis, Card, group_heading
-from shardkv.tools.inspect.checks.incident import Incident
+from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE
 from shardkv.tools.inspect.messages.configs import Configuration
@@ -21,9 +22,10 @@ from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
 
 MAX_CARDS_PER_LIST = 100
-"""The maximum number of cards in a list of lesser failures or of changes. The most recent ones are shown."""
+"""The maximum number of cards in a list of interruptions or of changes. The most recent ones are shown."""
+MAX_PLACES_IN_HEADING = 3
 FORK_TAB_TITLE = "Fork"
-_TONE_BY_INCIDENT_KIND = {"mass-delete": "warn", "mass-overwrite": "warn", "lost-contact": "warn", "ended-together": ""}
+_TONE_BY_INCIDENT_KIND = {"mass-delete": "", "mass-overwrite": "", "lost-contact": "warn", "ended-together": ""}
 _LABEL_BY_INCIDENT_KIND = {
     "fault": "fault",
     "outage": "no majority",
@@ -84,7 +86,7 @@ class CardBuilder:
             ("Finding", one.text if one.kind == "fault" else ""),
             ("Peers", ", ".join(one.peers)),
         ]
-        return Card(
+        card = Card(
             one.title,
             f"Writes may be lost. Likely cause: {one.cause}." if one.finding == "forked" else one.text,
             when + " · no end is recorded" * one.ongoing,
@@ -98,6 +100,16 @@ class CardBuilder:
             [(word, text) for word, text in details if text],
             list(self._suggested_commands(one)),
             one.doubt,
+        )
+        return self._with_similar_runs(card, one.similar) if isinstance(one, MassWriteIncident) else card
+
+    def _with_similar_runs(self, card: Card, runs: Sequence[MassWriteIncident]) -> Card:
+        # The heading shows while the runs are folded, so it says where they are.
+        places = list(dict.fromkeys(run.place for run in runs))
+        named = ", ".join(places[:MAX_PLACES_IN_HEADING]) + ", and elsewhere" * (len(places) > MAX_PLACES_IN_HEADING)
+        return card._replace(
+            folded_heading=f"{pluralize(len(runs), 'similar run')}: {named}",
+            folded=[self.incident(run)._replace(title=f"{run.keys:,} keys {run.key_range}") for run in runs],
         )
 
     def _fork_time_range(self, one: Incident) -> tuple[int, int] | None:
@@ -122,12 +134,15 @@ class CardBuilder:
         shards = [shard for shard, gid in enumerate(in_force[-1].shards) if gid in one.groups]
         return f"{len(shards)} of {len(in_force[-1].shards)}: {format_noun_with_numbers('shard', shards)}"
 
+    @cached_property
+    def _home(self) -> Path | str:
+        return next((folder.path for folder in discover_peers(self.paths).folders if folder.cluster), "DIR")
+
     def _suggested_commands(self, one: Incident) -> Iterator[tuple[str, str]]:
         if one.undo:
             yield "To undo it, save the old values", one.undo
             # Without --dir, the load would go to whichever cluster is the default.
-            home = next((folder.path for folder in discover_peers(self.paths).folders if folder.cluster), "DIR")
-            yield "Then load them into the running cluster", command("shardkv load", UNDO_OUTPUT_FILE, dir=home)
+            yield "Then load them into the running cluster", command("shardkv load", UNDO_OUTPUT_FILE, dir=self._home)
         elif one.earliest_ms:
             since, until = format_iso_time(one.earliest_ms), format_iso_time(one.latest_ms) if one.latest_ms else None
             group = one.groups[0] if len(one.groups) == 1 else None
@@ -136,11 +151,12 @@ class CardBuilder:
     # --- the lesser cards --------------------------------------------------------------------------------------------
 
     def other_card_sections(self, incidents: Sequence[Incident]) -> dict[str, Sequence[Card]]:
-        """Return the cards for lesser failures and for changes, keyed by the heading of their section. Failures that
+        """Return the cards for interruptions and for changes, keyed by the heading of their section. Interruptions that
         belong to one of `incidents` are left out, except for deposed leaders."""
-        failures = [*self._crash_cards(incidents), *self._deposed_leader_cards(incidents)]
+        # These need not be failures: a test or an operator may have killed or paused the peer.
+        interruptions = [*self._crash_cards(incidents), *self._deposed_leader_cards(incidents)]
         found: dict[str, Sequence[Card]] = {}
-        for noun, cards in (("lesser failure", failures), ("change", list(self._change_cards()))):
+        for noun, cards in (("interruption", interruptions), ("change", list(self._change_cards()))):
             last = f": the last {MAX_CARDS_PER_LIST}" if len(cards) > MAX_CARDS_PER_LIST else ""
             found[pluralize(len(cards), noun) + last] = sorted(cards, key=lambda card: card.during or ())[
                 -MAX_CARDS_PER_LIST:

@@ -13,7 +13,7 @@ from shardkv.tools.common.failure_page import page_with_failure, step_cards
 from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Verdict
-from shardkv.tools.inspect.checks.incident import Incident, distinct_incidents, rank_incidents
+from shardkv.tools.inspect.checks.incident import Incident, distinct_incidents, is_folded, rank_incidents
 from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
@@ -142,8 +142,9 @@ class VerdictWithMassWrites:
             escape_unprintable(text)
             for text in format_doubts(disks.cluster_doubts() if len(every) > 1 else disks.given_peer_doubts())
         ]
-        incidents = distinct_incidents(verdict.incidents)
-        excerpt = read_excerpt(every, disks, self._activity, incidents, hidden)
+        distinct = distinct_incidents(verdict.incidents)
+        incidents = [one for one in distinct if not is_folded(one)]
+        excerpt = read_excerpt(every, disks, self._activity, distinct, hidden)
         excerpt.limits += doubts
         excerpt.entries = list(map(hide, excerpt.entries))
         browser = log_browser(excerpt, every, configs, found, incidents, self._paths)

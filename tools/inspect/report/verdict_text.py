@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 
 from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict, join_words
-from shardkv.tools.inspect.checks.incident import distinct_incidents
+from shardkv.tools.inspect.checks.incident import MassWriteIncident, distinct_incidents
 from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
 
 PEER_TABLE_COLUMNS = ("peer", "state", "term", "last entry", "committed")
@@ -152,8 +152,11 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
         # A fault has its cause in its finding, and peers that have not been started again have a note.
         if one.cause and (one.kind == "outage" or (one.kind == "ended-together" and not one.ongoing)):
             yield f"  {'cause:':<14}{one.cause}"
-        if one.undo:
-            yield f"  {'to undo it:':<14}`{one.undo}`"
+        if isinstance(one, MassWriteIncident):
+            yield f"  {'details:':<14}{one.text}"
+            # The undo of a queue would bring back all its finished jobs.
+            if not one.is_mostly_new:
+                yield f"  {'to undo it:':<14}`{one.undo}`"
     if (more := len(incidents) - MAX_INCIDENTS_LISTED) > 0:
         yield f"incident  and {more} more, which --json and --html list"
 
