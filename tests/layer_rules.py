@@ -38,7 +38,6 @@ LAYERS = {
         "inspect testkit.powercut proxy",
         "testkit.audit",
         "serve recovery",
-        "testkit.world.base.user_code",
         "testkit.world.base testkit.world.disk",
         "testkit.world.net testkit.harness",
         "testkit.world.files testkit.world.asyncio",

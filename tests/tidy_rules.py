@@ -91,6 +91,7 @@ STAND_ALONE = (
     "shardkv.tools.common.fault_names",
     "shardkv.tools.common.progress_line",
     "shardkv.tools.common.scheduler",
+    "shardkv.tools.common.user_code",
     "shardkv.tools.testkit.powercut.disk",
     "shardkv.tools.testkit.powercut.rules",
 )

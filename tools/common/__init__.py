@@ -1,2 +1,2 @@
 """What several tools share: exit codes, HTML pages, worker processes, Trio's scheduler, names of faults, network cuts,
-and the progress line of long tests."""
+the progress line of long tests, and which code is the user's."""

@@ -1,13 +1,15 @@
 """Helpers that distinguish a test's cleanup steps from its other steps. This matters because a `finally` block often
 ends the very fault that made the test fail.
 
-The number of earlier steps is stored on the exception, because a reference to the error would keep the frames of a
-passing test alive.
+Python does not say when an error was raised. So the time and the number of earlier steps are recorded wherever we first
+see the error. They are stored on the exception, because a reference to the error would keep the frames of a passing
+test alive.
 """
 
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Iterable, Iterator, Sized
 
 import trio
@@ -15,30 +17,49 @@ import trio
 _STEP_COUNTS_ATTRIBUTE = "_shardkv_steps_before"
 
 
-def mark_step_count_on_active_error(steps: Sized) -> None:
-    """If an exception is being handled, record on it how many `steps` came before it. Call this before appending a
-    step."""
+def mark_step_count_on_active_error(steps: Sized, time_ms: float | None = None) -> None:
+    """Call `mark_step_count_on_error` for each error that is on its way. Call this before appending a step."""
+    for error in _active_errors():
+        mark_step_count_on_error(steps, error, time_ms)
+
+
+def _active_errors() -> Iterator[BaseException]:
+    """Yield the exception that is being handled, and those that wait in a nursery around this task. A task that such an
+    error has cancelled sees only its `Cancelled`."""
     if (error := sys.exception()) is not None:
-        mark_step_count_on_error(steps, error)
+        yield error
+    try:
+        task: trio.lowlevel.Task | None = trio.lowlevel.current_task()
+    except RuntimeError:  # a test without `async`, or a thread
+        return
+    while task is not None:
+        for nursery in task.child_nurseries:
+            yield from getattr(nursery, "_pending_excs", ())  # private to Trio
+        task = task.parent_nursery.parent_task if task.parent_nursery else None
 
 
-def mark_step_count_on_error(steps: Sized, error: BaseException) -> None:
-    """Record on `error` how many `steps` came before it, unless that is already recorded."""
+def mark_step_count_on_error(steps: Sized, error: BaseException, time_ms: float | None = None) -> None:
+    """Record on `error` how many `steps` came before it, and the time (by default the wall time), unless that is
+    already recorded."""
+    mark = len(steps), int(time.time() * 1000) if time_ms is None else time_ms
     for leaf in _leaf_exceptions(error):  # a group may be unwrapped or split on its way
-        vars(leaf).setdefault(_STEP_COUNTS_ATTRIBUTE, {}).setdefault(id(steps), len(steps))
+        vars(leaf).setdefault(_STEP_COUNTS_ATTRIBUTE, {}).setdefault(id(steps), mark)
 
 
-def first_cleanup_step(steps: Sized, errors: Iterable[BaseException]) -> int:
-    """Return the index of the first step that was taken after one of these errors was raised, or else `len(steps)`."""
+def first_cleanup_step(steps: Sized, errors: Iterable[BaseException], end_ms: float) -> tuple[int, float]:
+    """Return the index of the first step that was taken after one of these errors was raised, and the time at which the
+    error was first seen. They are at most `len(steps)` and `end_ms`, the test's end."""
+    end = len(steps), end_ms
     marks = (
-        vars(marked).get(_STEP_COUNTS_ATTRIBUTE, {})
+        vars(marked).get(_STEP_COUNTS_ATTRIBUTE, {}).get(id(steps), end)
         for error in errors
-        for marked in (error, *_cancellations_behind(error))
+        for marked in (error, *cancellations_behind(error))
     )
-    return min((mark.get(id(steps), len(steps)) for mark in marks), default=len(steps))
+    index, time_ms = min(marks, default=end)
+    return index, min(time_ms, end_ms)
 
 
-def _cancellations_behind(error: BaseException) -> list[BaseException]:
+def cancellations_behind(error: BaseException) -> list[BaseException]:
     """Return the cancellations that a timeout has turned into this error. A `finally` inside its block sees only
     those."""
     if not isinstance(error, trio.TooSlowError) or error.__context__ is None:

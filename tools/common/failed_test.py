@@ -3,7 +3,7 @@ that render HTML pages."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 MAX_HEADLINE_CHARS = 190
 """The maximum length of a failure page's headline, which fills two lines of the header."""
@@ -17,6 +17,9 @@ class Step:
     link fault, a disk fault or a paused process, `until_ms` is when the test ended the fault, which may be after the
     test's end. `is_swept` marks the crash that a sweep added to this run, and `is_cleanup` marks a step taken after the
     test's error was raised.
+
+    `text` is only for people. `call` says what the step is, such as "kill", and `peers` whose process or disk it
+    concerns. `end_ms` is when the call returned, or 0 if that is not known.
     """
 
     time_ms: float
@@ -27,6 +30,9 @@ class Step:
     until_ms: float = 0
     is_swept: bool = False
     is_cleanup: bool = False
+    call: str = ""
+    peers: list[str] = field(default_factory=list)
+    end_ms: float = 0
 
     def describe(self) -> str:
         """Return the call's text with its source location."""
@@ -37,9 +43,10 @@ class Step:
 class FailedTest:
     """What pytest knows about a failure.
 
-    `name` is the test's id, and `error` the class of its exception. `source` is the test's line that has failed, and
-    `excerpt` shows the code up to there; both are empty if the error did not pass through the test. `raised_at` is the
-    line that has raised the error, if that is elsewhere. `command` runs the test again.
+    `name` is the test's id, and `error` the class of its exception. `source` is the innermost line of the user's code
+    that has failed, and `excerpt` shows the code up to there; both are empty if the error did not pass through the
+    user's code. `callers` has the code of the user's other frames by their places, outermost first. `command` runs the
+    test again.
     """
 
     name: str
@@ -48,7 +55,7 @@ class FailedTest:
     command: str
     source: str = ""
     excerpt: str = ""
-    raised_at: str = ""
+    callers: dict[str, str] = field(default_factory=dict)
 
     def headline(self) -> str:
         """Return the first line of the error message, shortened. The exception's class is prefixed unless it is a

@@ -25,7 +25,7 @@ class FailureMoment:
     `what` says what failed at that moment, and is empty if the moment is simply the test's end. `faults` are active
     faults that no step shows, and `about_faults` replaces the page's whole description of faults. `groups` and `lanes`
     are flagged on the chart, and `since_ms` is the earliest time worth showing. `headline` replaces the headline taken
-    from the error.
+    from the error. `excerpts` are further texts for the failure's card, each with a caption.
     """
 
     time_ms: float
@@ -36,6 +36,7 @@ class FailureMoment:
     since_ms: float = 0
     about_faults: str = ""
     headline: str = ""
+    excerpts: Sequence[tuple[str, str]] = ()
 
 
 def _axis_position(axis: Axis, time_ms: float) -> float:
@@ -43,37 +44,29 @@ def _axis_position(axis: Axis, time_ms: float) -> float:
 
 
 def _steps_with_start_and_end(steps: Sequence[Step], depth: int, axis: Axis) -> Iterator[tuple[Step, float, float]]:
-    """Yield each step of the given `depth` with its start and end on `axis`. A step ends where the next step that is
-    not nested in it begins."""
+    """Yield each step of the given `depth` with its start and end on `axis`. A call ends when it returned. A fault,
+    or a step without a known end, lasts until the next step that is not nested in it begins."""
     outer = [step for step in steps if step.depth <= depth]
     ends = [*(_axis_position(axis, step.time_ms) for step in outer[1:]), axis.end]
     for step, end in zip(outer, ends, strict=False):
+        if step.end_ms and not step.is_fault:
+            end = min(end, _axis_position(axis, step.end_ms))
         if step.depth == depth:
             yield step, _axis_position(axis, step.time_ms), end
 
 
-def _short_source(step: Step, main_file: str) -> str:
-    """Return "line 12" for a step in the test's own file, and the full location for any other step."""
-    file, _, number = step.source.rpartition(":")
-    return f"line {number}" if file and file == main_file else step.source
-
-
-def _test_source_file(steps: Sequence[Step]) -> str:
-    return next((step.source.rpartition(":")[0] for step in steps if step.source), "")
-
-
 def step_lanes(steps: Sequence[Step], axis: Axis) -> Iterator[Lane]:
     """Yield a lane for the test's own calls, and one for the episodes of its churns."""
-    main_file = _test_source_file(steps)
+    has_sources = any(step.source for step in steps)
     for depth, name in enumerate(("step", "churn episode")):
         spans = []
         for number, (step, begin, end) in enumerate(_steps_with_start_and_end(steps, depth, axis), 1):
             if depth:
                 spans.append(Span("step", begin, end, step.text, step.text))
             else:
-                label = f"{_short_source(step, main_file)}: {step.text}" if step.source else step.text
+                label = f"{step.source}: {step.text}" if step.source else step.text
                 # The demo's steps have no lines, and are too long for their bars.
-                label = label if main_file else str(number)
+                label = label if has_sources else str(number)
                 spans.append(Span("step", begin, end, f"{number}: {step.describe()}", label))
         if spans:
             yield Lane(name, spans)
@@ -82,9 +75,9 @@ def step_lanes(steps: Sequence[Step], axis: Axis) -> Iterator[Lane]:
 def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) -> dict[str, Sequence[Card]]:
     """Return a heading mapped to the cards of the last steps and churn episodes. The episode `failed` is
     highlighted."""
-    main_file, cards = _test_source_file(steps), []
+    cards = []
     for number, (step, begin, end) in enumerate(_steps_with_start_and_end(steps, 0, axis), 1):
-        when = _short_source(step, main_file) or f"{number}."
+        when = step.source or f"{number}."
         details = [("Source", step.source)] if step.source else []
         cards.append(Card(step.text, when=when, during=(begin, end), details=details, tab=EVENTS_TAB))
     for step, begin, end in _steps_with_start_and_end(steps, 1, axis):
@@ -114,7 +107,8 @@ def _failing_step(test: FailedTest, steps: Sequence[Step], time_ms: float) -> St
     if episode is None or not test.source:
         return last
     # An error of a churn comes from the churn's line, even if another task has made calls since the episode began.
-    if _last_matching_step_before(steps, episode.time_ms, lambda step: step.depth == 0 and step.source == test.source):
+    lines = {test.source, *test.callers}
+    if _last_matching_step_before(steps, episode.time_ms, lambda step: step.depth == 0 and step.source in lines):
         return episode
     return _last_matching_step_before(steps, time_ms, lambda step: step.depth == 0)
 
@@ -144,27 +138,29 @@ def page_with_failure(page: Page, test: FailedTest, run: str, steps: Sequence[St
 def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment, axis: Axis) -> Card:
     at = _axis_position(axis, moment.time_ms)
     step = _failing_step(test, steps, moment.time_ms)
-    if source := test.source or test.raised_at:
-        title = f"{test.error} at {source}"
+    if test.source:
+        title = f"{test.error} at {test.source}"
     else:
         title = f"{test.error} after {step.source}" if step and step.source else test.error
     faults = shortened(moment.about_faults or _describe_faults(steps, moment), 1000)
     episode = step.text if step and step.depth else ""
-    when = f"{axis.end - at:.3f} s before the test ended" if axis.end - at >= 0.0005 else "at the test's end"
+    begin = _axis_position(axis, moment.since_ms)
+    when = f"{max(at - begin, 0):.3f} s into the test"
+    if axis.end - at >= 0.0005:
+        when = f"{axis.end - at:.3f} s before the test ended"
     details = [
         ("When", f"{when}: {moment.what}" if moment.what else when),
         ("In the churn", episode),
         ("Last step", step.describe() if step and not episode else ""),
         ("Faults", faults),
-        ("Raised at", test.raised_at if test.source else ""),
     ]
     # An episode is short beside its churn, so the chart opens on it and on what came just before.
-    begin = _axis_position(axis, moment.since_ms)
     if step and episode:
         begin = max(begin, at - 3 * (axis.end - _axis_position(axis, step.time_ms)))
     # A little room, so that a step at the very beginning is not drawn on the edge.
     begin = max(begin - (axis.end - begin) / 20, 0.0)
     who_failed = f"{moment.what}." if moment.groups else ""
+    excerpts = [*test.callers.items(), (test.source, test.excerpt), ("Message", test.message), *moment.excerpts]
     return Card(
         title,
         " ".join(filter(None, [who_failed, episode and f"In the churn's {episode}.", faults])),
@@ -177,9 +173,7 @@ def _failure_card(test: FailedTest, steps: Sequence[Step], moment: FailureMoment
         tab=EVENTS_TAB,
         details=[(word, text) for word, text in details if text],
         commands=[("Run it again", test.command)],
-        excerpts=[
-            (caption, text) for caption, text in ((test.source, test.excerpt), ("Message", test.message)) if text
-        ],
+        excerpts=[(caption, text) for caption, text in excerpts if text],
         view=(begin, axis.end),
     )
 

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import linecache
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from textwrap import dedent
 from traceback import walk_tb
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from shardkv.tools.common.cleanup_steps import first_cleanup_step
+from shardkv.tools.common.cleanup_steps import cancellations_behind, first_cleanup_step
 from shardkv.tools.common.failed_test import FailedTest
 from shardkv.tools.common.failure_page import FailureMoment, page_with_failure
 from shardkv.tools.common.page import Page
-from shardkv.tools.pytest_plugin.items import PageSubject, file_of, repro_command
+from shardkv.tools.common.user_code import user_lines
+from shardkv.tools.pytest_plugin.items import PageSubject, repro_command
 from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from shardkv.user_files import write_private
 
@@ -27,8 +26,7 @@ if TYPE_CHECKING:
     from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 
 MAX_ERROR_MESSAGE_CHARS = 6000
-SOURCE_EXCERPT_LINES = 3
-MAX_EXCERPT_LINE_CHARS = 200
+EXCERPT_LINES_BEFORE = 2
 
 
 def prepare_page(
@@ -51,11 +49,11 @@ def prepare_page(
         page = build_world_failure_page(test, errors, world, subjects[-1].sweep_run)
         draw = lambda: page  # noqa: E731
     last_step_ms = 0.0
-    for number, (folder, record, lines) in enumerate(clusters, 1):
+    for number, (folder, record, steps) in enumerate(clusters, 1):
         from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE
         from shardkv.tools.testkit.harness.scenario import add_failure_to_record
 
-        record = add_failure_to_record(record, test, first_cleanup_step(lines, errors))
+        record = add_failure_to_record(record, test, *first_cleanup_step(steps, errors, record.end_ms))
         if len(clusters) > 1:
             record = replace(record, run=f"{record.run}, cluster {number} of {len(clusters)}")
         write_private(folder / RECORD_FILE, secrets.hide(record.as_json()))
@@ -72,9 +70,8 @@ def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) 
 
     verdict = judge([folder])
     # What the test has done to a disk is a step and a fault in force, and no accident.
-    calls = [step.text for step in record.steps]
     faults = [finding for finding in verdict.findings if finding.severity == "fault"]
-    injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, calls)}
+    injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, record.steps)}
     accidents = tuple(one for one in verdict.incidents if (one.finding, one.peers) not in injected)
     return VerdictWithMassWrites(replace(verdict, incidents=accidents), read_peer_traces(verdict)).page(
         record=record, hide=secrets.hide
@@ -104,55 +101,29 @@ def _make_failed_test_record(
     if len(message) > MAX_ERROR_MESSAGE_CHARS:  # the end of a traceback says the most
         message = f"{message[: MAX_ERROR_MESSAGE_CHARS // 2]}\n...\n{message[-MAX_ERROR_MESSAGE_CHARS // 2 :]}"
     chain = [] if error is None else _exception_path_to_first_leaf(error)
-    frames = [frame for one in chain for frame in walk_tb(one.__traceback__)]
     # A bug of a simulated peer does not pass through the test, but cancels it.
-    in_test = _innermost_frame_in_test_file(item, subject.interrupted_at()) or _innermost_frame_in_test_file(
-        item, frames
-    )
-    raised_at = _file_and_line(frames[-1]) if frames and _is_frame_to_blame(frames[-1][0]) else ""
-    source = _file_and_line(in_test) if in_test else ""
+    lines = user_lines([*subject.interrupted_at(), *_frames_of(chain).items()])
+    *callers, innermost = [line for line in lines if line.excerpt(0)] or [None]
     return FailedTest(
         item.nodeid,
         type(chain[-1]).__name__ if chain else "Failed",
         re.sub(r"\x1b\[[0-9;]*m", "", message),  # pytest colours the differences for a terminal
         repro_command(item, subject.seed),
-        source,
-        _source_excerpt(*in_test) if in_test else "",
-        "" if raised_at == source else raised_at,
+        innermost.place if innermost else "",
+        innermost.excerpt(EXCERPT_LINES_BEFORE) if innermost else "",
+        {line.place: line.excerpt(0) for line in callers if line and line != innermost},
     )
 
 
-def _innermost_frame_in_test_file(
-    item: pytest.Item, frames: Sequence[tuple[FrameType, int]]
-) -> tuple[FrameType, int] | None:
-    """Return the innermost frame in the test's file, or in that of its function if the test is inherited or
-    imported."""
-    code = getattr(getattr(item, "function", None), "__code__", None)
-    files = {str(file_of(item))}
-    if code is not None and not hasattr(getattr(item, "function", None), "__wrapped__"):
-        files.add(code.co_filename)
-    return next((frame for frame in reversed(frames) if frame[0].f_code.co_filename in files), None)
-
-
-def _is_frame_to_blame(frame: FrameType) -> bool:
-    """Return whether the `frame` that raised an error is the source of the problem, rather than library code that only
-    reports it."""
-    module = str(frame.f_globals.get("__name__"))
-    ours = __name__.partition(".")[0]
-    return not module.startswith(("_pytest.", "trio.", f"{ours}.tools.", f"{ours}.client.", f"{ours}.errors"))
-
-
-def _file_and_line(frame: tuple[FrameType, int]) -> str:
-    return f"{Path(frame[0].f_code.co_filename).name}:{frame[1]}"
-
-
-def _source_excerpt(frame: FrameType, number: int) -> str:
-    """Return the last few source lines of the frame's function up to line `number`, with line numbers."""
-    numbers = range(max(number - SOURCE_EXCERPT_LINES + 1, frame.f_code.co_firstlineno), number + 1)
-    code = dedent(
-        "\n".join(linecache.getline(frame.f_code.co_filename, at).rstrip()[:MAX_EXCERPT_LINE_CHARS] for at in numbers)
-    )
-    return "\n".join(
-        f"{'>' if at == number else ' '} {at:>{len(str(number))}} {line}"
-        for at, line in zip(numbers, code.split("\n"), strict=False)
-    )
+def _frames_of(chain: Sequence[BaseException]) -> dict[FrameType, int]:
+    """Return the frames through which an error and its groups have passed, outermost first, each with the line at which
+    the error reached it first. Those of a timeout go on to the call that it has cancelled."""
+    frames = {frame: line for error in chain for frame, line in walk_tb(error.__traceback__)}
+    if chain and (cancellations := cancellations_behind(chain[-1])):
+        frames.update(walk_tb(getattr(chain[-1].__context__, "__traceback__", None)))
+        tasks = [wait for one in cancellations if user_lines(wait := list(walk_tb(one.__traceback__)))]
+        # Of several tasks, only the one that has set the timeout is known to be its subject.
+        tasks = [wait for wait in tasks if wait[0][0] in frames] or tasks
+        if len(tasks) == 1:
+            frames.update(tasks[0])
+    return frames

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
-from pathlib import PurePath
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from shardkv.tools.common.cleanup_steps import first_cleanup_step
@@ -20,8 +20,8 @@ from shardkv.tools.common.failure_page import (
     step_lanes,
 )
 from shardkv.tools.common.page import COLOUR_BAD, Axis, Grid, Lane, Lanes, Page, Span, SpanKind
+from shardkv.tools.common.user_code import SourceLine, is_in_installed_package
 from shardkv.tools.testkit.world.base.system import START_WALL_TIME_S
-from shardkv.tools.testkit.world.base.user_code import SourceLine, is_in_installed_package
 from shardkv.tools.testkit.world.network import CUT_ENDED_NOTE_PREFIX
 
 if TYPE_CHECKING:
@@ -56,7 +56,8 @@ def build_world_failure_page(
     """Return the page of a test that has failed with the `errors`. It has all notes, but only the last packets, which a
     world keeps anyway."""
     end_s, note_count = world._at_end or (world.now(), len(world._story))
-    cleanup = min(first_cleanup_step(world._story, errors), note_count)
+    cleanup, raised_ms = first_cleanup_step(world._story, errors, 1000 * end_s)
+    cleanup = min(cleanup, note_count)
     axis = Axis(0.0, max(end_s, 0.001), unit="s", is_virtual=True)
     sourced = zip(world._story[:note_count], world._story_sources, strict=False)
     notes = [
@@ -64,8 +65,7 @@ def build_world_failure_page(
         for index, ((at_s, text), line) in enumerate(sourced)
     ]
     steps = sorted([*notes, *_cluster_steps(world, errors)], key=lambda step: step.time_ms)
-    raised_ms = next((step.time_ms for step in steps if step.is_cleanup), None)
-    moment = FailureMoment(1000 * end_s) if raised_ms is None else FailureMoment(raised_ms, CLEANUP_BEGINS_TEXT)
+    moment = FailureMoment(raised_ms, CLEANUP_BEGINS_TEXT if any(step.is_cleanup for step in steps) else "")
     failed_s = moment.time_ms / 1000
     states = {host: state for index, host, state in world._state_notes if index < cleanup}
     states = {host: state for host, state in states.items() if state != "up"}
@@ -79,14 +79,14 @@ def build_world_failure_page(
     chart = Lanes("Hosts", lanes, (*HOST_SPAN_KINDS, *STEP_SPAN_KINDS), axis, timed=True)
     page = Page("", [chart, table], f"{world.report()[0]}. This page has the last {len(packets)} packets.")
     about_faults = " ".join(_describe_faults(world, sweep_run, states, steps, failed_s))
-    moment = replace(moment, about_faults=about_faults, lanes=list(states))
+    crashes = sweep_run.crashes if sweep_run is not None else ()
+    file_calls = [(f"{crash.title}. Its file calls until then:", "\n".join(crash.calls)) for crash in crashes]
+    moment = replace(moment, about_faults=about_faults, lanes=list(states), excerpts=file_calls)
     return page_with_failure(page, test, f"simulated, seed {world.seed}", steps, moment)
 
 
 def _format_user_source_line(line: SourceLine | None) -> str:
-    if line is None or is_in_installed_package(line.code.co_filename):
-        return ""
-    return f"{PurePath(line.code.co_filename).name}:{line.number}"
+    return "" if line is None or is_in_installed_package(line.code.co_filename) else line.place
 
 
 def _cluster_steps(world: World, errors: Sequence[BaseException]) -> list[Step]:
@@ -94,10 +94,13 @@ def _cluster_steps(world: World, errors: Sequence[BaseException]) -> list[Step]:
     cluster_world: Any = world._cluster_state
     if cluster_world is None:
         return []
-    from shardkv.tools.testkit.harness.scenario import page_steps_from_fault_log
+    from shardkv.tools.testkit.harness.scenario import annotate_steps
 
-    steps = page_steps_from_fault_log(cluster_world._faults.lines, errors)
-    return [replace(step, time_ms=step.time_ms - 1000 * START_WALL_TIME_S) for step in steps]
+    steps, start_ms = cluster_world._faults.steps, 1000 * START_WALL_TIME_S
+    return [
+        replace(step, time_ms=step.time_ms - start_ms, end_ms=max(step.end_ms - start_ms, 0))
+        for step in annotate_steps(steps, first_cleanup_step(steps, errors, inf)[0])
+    ]
 
 
 def _describe_faults(

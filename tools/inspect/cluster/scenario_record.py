@@ -56,6 +56,7 @@ class ScenarioRecord:
 
     The test got its cluster at `ready_ms`. At `end_ms` it was over, and the teardown killed the peers that were still
     `running`. `run` says what kind of run it was. `wipes` are the moments at which the test erased a disk.
+    `error_ms` is when the test's error was first seen.
     """
 
     end_ms: int
@@ -69,11 +70,12 @@ class ScenarioRecord:
     run: str = ""
     failure: FailedTest | None = None
     client_calls: RecordedCalls = field(default_factory=RecordedCalls)
+    error_ms: int = 0
 
     @property
     def raised_ms(self) -> int:
-        """The time by which the test had raised its error: that of the first step of its cleanup, or else its end."""
-        return next((round(step.time_ms) for step in self.steps if step.is_cleanup), self.end_ms)
+        """The time by which the test had raised its error. The record of an older release has only its steps."""
+        return self.error_ms or next((round(step.time_ms) for step in self.steps if step.is_cleanup), self.end_ms)
 
     def as_json(self) -> str:
         """Return the text of the file."""

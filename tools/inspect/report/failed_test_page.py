@@ -45,15 +45,16 @@ def _down_peers(
     """Yield sentences that name the peers that were down at `time_ms`, except those in `failed` and those that the test
     had removed. Peers that were down for the same reason share a sentence."""
     # In a simulation, the cleanup can start or stop a peer within the millisecond of the error.
-    cleanup = {(step.text, step.time_ms) for step in record.steps if step.is_cleanup}
-    calls = {"crash": "kill"}
-    events = [one for one in events if (f"{calls.get(one.kind, one.kind)} {one.peer}", one.time_ms) not in cleanup]
+    cleanup = {
+        (step.call == "start", peer, step.time_ms) for step in record.steps if step.is_cleanup for peer in step.peers
+    }
+    events = [one for one in events if (one.kind == "start", one.peer, one.time_ms) not in cleanup]
     ends: dict[str, Event] = {}
     for event in events:
         if event.time_ms <= time_ms and event.kind in ("start", "stop", "crash") and not is_teardown(event):
             ends[peer_of_disk(event.peer)] = event
-    words = (step.text.partition(" ") for step in record.steps if step.time_ms <= time_ms)
-    removed = {peer for call, _, peer in words if call == "remove_peer"}
+    removals = (step for step in record.steps if step.call == "remove_peer" and step.time_ms <= time_ms)
+    removed = {peer for step in removals for peer in step.peers}
     by_reason: dict[str, list[str]] = {}
     for peer, end in sorted(ends.items()):
         if end.kind != "start" and peer not in failed and peer not in removed:

@@ -12,9 +12,8 @@ from functools import _lru_cache_wrapper, partial
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.check_crashes.source_lines import is_user_code
+from shardkv.tools.common.user_code import is_stdlib_or_tool, is_user_code
 from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher, _names_in_code
-from shardkv.tools.testkit.world.base.user_code import is_stdlib_or_tool
 from shardkv.tools.testkit.world.files.cache_detection import could_cache_file_contents
 
 

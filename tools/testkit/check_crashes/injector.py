@@ -22,13 +22,13 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from shardkv.tools.common.user_code import TEST_TOOL_PACKAGES
 from shardkv.tools.testkit.check_crashes.buffered import WRITE_POINT_MARK_PREFIX, BufferedWriteHooks, WritePoint
 from shardkv.tools.testkit.check_crashes.exit_handlers import ExitHandlers
 from shardkv.tools.testkit.check_crashes.folder import is_in_folder
 from shardkv.tools.testkit.check_crashes.functions import Misuse, thread_and_subtest_errors
 from shardkv.tools.testkit.check_crashes.seccomp import InterceptedCall, install_filter, receive_intercepted_call
 from shardkv.tools.testkit.world.base.current import NotSimulated
-from shardkv.tools.testkit.world.base.user_code import TEST_TOOL_PACKAGES
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 GAP_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"

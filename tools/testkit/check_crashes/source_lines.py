@@ -17,15 +17,9 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from shardkv.tools.common.user_code import SourceLine, is_stdlib_or_tool, is_user_code
 from shardkv.tools.testkit.check_crashes.functions import OWN_SOURCE_DIRECTORY
 from shardkv.tools.testkit.check_crashes.strace_parser import ANONYMOUS_MMAP_FLAG
-from shardkv.tools.testkit.world.base.user_code import SourceLine, is_in_installed_package, is_stdlib_or_tool
-
-
-def is_user_code(module_globals: dict[str, Any], file: str) -> bool:
-    """Return whether the code in `file`, whose globals are `module_globals`, is the user's: not Python's, a tool's or
-    an installed package's."""
-    return not (is_stdlib_or_tool(module_globals.get("__name__") or "", file) or is_in_installed_package(file))
 
 
 @cache

@@ -22,6 +22,7 @@ from shardkv.errors import flatten_exception_group
 from shardkv.peer.admin import STATUS_CACHE_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.testkit.harness.churn_group import EPISODE_TIMEOUT_S, ChurnClusterProtocol, ChurnedGroup
+from shardkv.tools.testkit.harness.fault_log import EPISODE_LINE_PREFIX
 from shardkv.tools.testkit.harness.shard_mover import MoveRequest, ShardMover
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
 
@@ -58,7 +59,7 @@ async def churn(cluster: ChurnClusterProtocol, gid: int, seed: int) -> list[str]
     """Implement `Cluster.churn`: run the fault episodes on group `gid` under a workload, and return the events that
     were observed."""
     __tracebackhide__ = True
-    cluster._faults.lines.append(title := f"churn of group {gid} with seed {seed}")
+    cluster._faults.add("churn", title := f"churn of group {gid} with seed {seed}")
     run = None
     try:
         async with checking_clients(cluster, EPISODE_TIMEOUT_S, False, CLIENT_RATE_FRACTION) as load:
@@ -96,7 +97,7 @@ class _Churn:
         episodes = self._episodes()
         for number, (name, episode) in enumerate(episodes, 1):
             self.stage = f"in episode {number} of {len(episodes)}: {name}"
-            self._cluster._faults.lines.append(f"churn: {name}")
+            self._cluster._faults.add("episode", f"{EPISODE_LINE_PREFIX}{name}")
             async with self._time_limit(f'the episode "{name}"'):
                 await episode(leader)
                 leader = await self.group.wait_until_healthy()

@@ -170,10 +170,8 @@ class ChurnedGroup:
     @asynccontextmanager
     async def crashing_at(self, peer: str, point: str, occurrence: int = 1) -> AsyncIterator[CrashTrap]:
         """Crash a peer if it reaches the point during the block or soon after it, and start it again afterwards."""
-        lines = self._cluster._faults.lines
-        place = len(lines)
         self.traps += 1
-        lines.append(f"crash_at {peer} {point}")
+        index = self._cluster._faults.add("crash_at", f"crash_at {peer} {point}", peer)
         async with self._cluster._arm_crash_point(peer, point, occurrence) as trap:
             yield trap
             with trio.move_on_after(CRASH_POINT_GRACE_S):
@@ -183,7 +181,7 @@ class ChurnedGroup:
             self.crashes.append(point)
             await self.start(peer)
         else:
-            lines[place] += " (not reached)"
+            self._cluster._faults.mark_not_reached(index)
 
     async def crash_during(
         self, work: Callable[[], Awaitable[object]], peer: str, point: str, occurrence: int = 1
@@ -213,7 +211,8 @@ class ChurnedGroup:
     async def long_logs(self) -> AsyncIterator[None]:
         """Make the peers treat their logs as too long during the block, so that they compact them as in ordinary
         use."""
-        self._cluster._faults.lines.append(f"the logs of group {self._gid} count as too long, and flushes are slow")
+        text = f"the logs of group {self._gid} count as too long, and flushes are slow"
+        self._cluster._faults.add("long_logs", text, *self.peers)
         async with self._healing_disks():
             for peer in self.peers:
                 await self._cluster._break_disk(peer, has_long_log=True)

@@ -5,7 +5,6 @@ Each call is checked here, so that real and simulated peers accept and refuse th
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
@@ -49,7 +48,7 @@ from shardkv.tools.testkit.harness.damage import (
     choose_last_entry,
     choose_stored_config,
 )
-from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.harness.fault_log import FaultLog, now_ms
 from shardkv.tools.testkit.harness.progress import PeerProgress, leader_with_quorum
 from shardkv.tools.testkit.harness.snapshots import SNAPSHOT_TIMEOUT_S, CompactFunction
 from shardkv.tools.testkit.harness.workload import CheckingClients, checking_clients
@@ -301,7 +300,7 @@ class Cluster(ABC):
         """Kill one peer, as `kill -9` does. The other peers see its connections close."""
         __tracebackhide__ = True
         with self._injecting_fault("kill", name, is_up=True):
-            self._faults.record_kill([name], DOWN_REASON_KILLED)
+            self._faults.record_kill(DOWN_REASON_KILLED)
             await self._kill(name)
 
     async def stop(self, name: str) -> None:
@@ -315,7 +314,7 @@ class Cluster(ABC):
         silence. No write to the peer's log or state is torn or undone."""
         __tracebackhide__ = True
         with self._injecting_fault("power_cut", name, is_up=True):
-            self._faults.record_kill([name], DOWN_REASON_POWER_CUT)
+            self._faults.record_kill(DOWN_REASON_POWER_CUT)
             await self._power_cut(name)
 
     async def crash_group(self, gid: int) -> list[str]:
@@ -325,8 +324,8 @@ class Cluster(ABC):
         self._check_group_exists(gid)
         if not (names := [name for name in self.addresses(gid) if self._state(name) != "down"]):
             raise ClusterError(f"no peer of group {gid} runs")
-        with self._injecting_fault(f"crash_group {gid}", names[0], named=False):
-            self._faults.record_kill(names, DOWN_REASON_POWER_CUT)
+        with self._injecting_fault("crash_group", *names, detail=str(gid)):
+            self._faults.record_kill(DOWN_REASON_POWER_CUT)
             await self._power_cut(*names)
         return names
 
@@ -340,7 +339,7 @@ class Cluster(ABC):
         """
         __tracebackhide__ = True
         if isinstance(name, str) and name in self._removed and not self._has_ended:
-            self._faults.lines.append(f"start {name}, which was removed")
+            self._faults.add("start", f"start {name}, which was removed")
             await self._start_removed(name, limit_s)
             return
         with self._injecting_fault("start", name):
@@ -360,7 +359,7 @@ class Cluster(ABC):
         """Let a paused peer continue, as SIGCONT does."""
         __tracebackhide__ = True
         with self._injecting_fault("resume", name, is_up=True):
-            if self._faults.strict and f"pause {name}" not in self._faults.lines:  # a sweep may have ended the pause
+            if self._faults.strict and not self._faults.has_call(name, "pause"):  # a sweep may have ended the pause
                 raise ClusterError(f"{name} runs: the test has not paused it")
             self._faults.ended += self._state(name) == "paused"
             self._resume(name)
@@ -397,12 +396,11 @@ class Cluster(ABC):
         if (name, point) in self._awaited:
             raise WrongCall(f"another block of crash_at waits for {name} at {point}")
         self._awaited.add((name, point))
-        began_ms = int(time.time() * 1000)  # a real peer can crash before the trap is known to be set
+        began_ms = now_ms()  # a real peer can crash before the trap is known to be set
         try:
             async with self._arm_crash_point(name, point, occurrence) as trap:
-                lines, place = self._faults.lines, len(self._faults.lines)
-                lines.append(f"crash_at {name} {point}")
-                lines.times_ms[place] = began_ms
+                index = self._faults.add("crash_at", f"crash_at {name} {point}", name)
+                self._faults.amend(index, time_ms=began_ms)
                 try:
                     yield
                     with trio.move_on_after(limit_s):
@@ -414,7 +412,8 @@ class Cluster(ABC):
                         self._faults.missed.append(f"crash_at() had no effect: {how}")
                     raise
                 finally:
-                    lines[place] += "" if trap.has_struck() else " (not reached)"
+                    if not trap.has_struck():
+                        self._faults.mark_not_reached(index)
         finally:
             self._awaited.remove((name, point))
         if not trap.has_struck():
@@ -438,7 +437,7 @@ class Cluster(ABC):
         Each side is one peer's name or several names. Clients, and peers that are on no side, still reach all peers."""
         __tracebackhide__ = True
         parts = self._parse_sides("a partition needs two or more sides", sides)
-        with self._injecting_fault(f"partition {' | '.join(map(', '.join, parts))}", parts[0][0], named=False):
+        with self._injecting_fault("partition", detail=" | ".join(map(", ".join, parts))):
             self._faults.ended += bool(self._cuts.sides)
             self._cut(self._cuts._replace(sides=parts))
 
@@ -448,9 +447,7 @@ class Cluster(ABC):
         few seconds, as behind a firewall."""
         __tracebackhide__ = True
         senders, receivers = self._parse_sides("a one-way cut needs two sides", (sources, targets))
-        with self._injecting_fault(
-            f"cut_one_way {', '.join(senders)} -> {', '.join(receivers)}", senders[0], named=False
-        ):
+        with self._injecting_fault("cut_one_way", detail=f"{', '.join(senders)} -> {', '.join(receivers)}"):
             self._add_link_delays([(sender, receiver, inf) for sender in senders for receiver in receivers])
 
     def slow_link(self, one: NetworkFaultSide, other: NetworkFaultSide, delay_s: float = 0.2) -> None:
@@ -460,7 +457,7 @@ class Cluster(ABC):
         first_side, second_side = self._parse_sides("a slow link needs two sides", (one, other))
         _check_delay(delay_s)
         with self._injecting_fault(
-            f"slow_link {', '.join(first_side)} | {', '.join(second_side)} by {delay_s:g} s", first_side[0], named=False
+            "slow_link", detail=f"{', '.join(first_side)} | {', '.join(second_side)} by {delay_s:g} s"
         ):
             self._add_link_delays([(*link, delay_s) for link in sorted(links_between(first_side, second_side))])
 
@@ -484,7 +481,7 @@ class Cluster(ABC):
         if any(self._cuts):
             self._faults.ended += 1
             self._cut(NetworkFaults())
-        self._faults.lines.append("heal")
+        self._faults.amend(self._faults.add("heal", "heal"), end_ms=now_ms())
 
     def _reaches(self, peer: str, other: str) -> bool:
         return not self._cuts.separate(peer, other)
@@ -496,7 +493,7 @@ class Cluster(ABC):
         to its log takes 5 s."""
         __tracebackhide__ = True
         _check_delay(delay_s)
-        with self._injecting_fault(f"slow_disk {name} by {delay_s:g} s", name, named=False):
+        with self._injecting_fault("slow_disk", name, detail=f"{name} by {delay_s:g} s"):
             self._faults.ended += bool(self._disk_faults.get(name, DiskFaults()).delay_s)  # it replaces that delay
             await self._break_disk(name, delay_s=delay_s)
 
@@ -670,8 +667,9 @@ class Cluster(ABC):
         _checked_move_on_after(limit_s)
         self._check_group_exists(gid)
         leader = await self.leader(gid, limit_s) if any(self._cuts) else ""
-        self._faults.lines.append(f"snapshot of group {gid}")
+        index = self._faults.add("snapshot", f"snapshot of group {gid}")
         await self._snapshot(gid, limit_s, [name for name in self.addresses(gid) if self._cuts.separate(leader, name)])
+        self._faults.amend(index, end_ms=now_ms())
 
     # --- members -----------------------------------------------------------------------------------------------------
 
@@ -681,12 +679,11 @@ class Cluster(ABC):
         point that `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`."""
         __tracebackhide__ = True
         self._check_group_exists(gid)
-        with self._injecting_fault(f"add_peer to group {gid}", next(iter(self.addresses(gid))), named=False):
-            place = len(self._faults.lines) - 1
+        with self._injecting_fault("add_peer", detail=f"to group {gid}") as index:
             with self._changing_members(f"no peer was added to group {gid}", limit_s):
                 async with self._adding.setdefault(gid, trio.Lock()):  # a group gives out its numbers in turn
                     name = await self._add_peer(gid)
-        self._faults.lines[place] = f"add_peer {name}"
+        self._faults.amend(index, text=f"add_peer {name}", peers=[name])
         return name
 
     def _next_peer(self, gid: int) -> str:
@@ -744,26 +741,26 @@ class Cluster(ABC):
             )
 
     @contextmanager
-    def _injecting_fault(
-        self, call: str, name: str, *, is_up: bool | None = None, named: bool = True
-    ) -> Iterator[None]:
+    def _injecting_fault(self, call: str, *names: str, is_up: bool | None = None, detail: str = "") -> Iterator[int]:
         """Wrap the code that injects one fault, in a `with` block: check that the fault is possible, and record it for
         the test's report.
 
-        The peer `name` must exist. It must be up if `is_up` is true, and down if `is_up` is false. `call` is the
-        fault's text in the report, such as "kill", and is followed by the peer's name if `named` is true. If the block
-        raises, the report marks the fault as not finished.
+        The peers `names` must exist. They must be up if `is_up` is true, and down if `is_up` is false. The fault's text
+        in the report is the `call`, such as "kill", and the `detail` or else the peer's name. If the block raises, the
+        report marks the fault as not finished. The block gets the index of the step.
         """
         __tracebackhide__ = True
-        self._check_peer_exists(name)
+        for name in names:
+            self._check_peer_exists(name)
         if self._has_ended:
             raise WrongCall("the cluster has ended with its `async with` block")
-        if is_up is (self._state(name) == "down"):
-            raise ClusterError(f"{name} does not run" if is_up else f"{name} runs: kill or stop it before `{call}`")
-        lines, place, line = self._faults.lines, len(self._faults.lines), f"{call} {name}" if named else call
-        lines.append(f"{line} (not finished)")
-        yield
-        lines[place] = line
+        for name in names:
+            if is_up is (self._state(name) == "down"):
+                raise ClusterError(f"{name} does not run" if is_up else f"{name} runs: kill or stop it before `{call}`")
+        text = f"{call} {detail or names[0]}"
+        index = self._faults.add(call, f"{text} (not finished)", *names)
+        yield index
+        self._faults.amend(index, text=text, end_ms=now_ms())
 
     def _active_faults(self, peers: Iterable[str] | None = None) -> list[str]:
         """Describe the active faults: each of `peers` (by default all) that is not running, and any faults of links and

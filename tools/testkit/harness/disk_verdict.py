@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 
+from shardkv.tools.common.failed_test import Step
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.verdict.run_checks import judge
 
@@ -19,9 +20,9 @@ FAULT_CALLS_BY_FINDING = {
 """For each kind of finding, the calls of a cluster that cause it on purpose."""
 
 
-def unexpected_disk_findings(disks: Callable[[], AbstractContextManager[Path]], calls: Sequence[str]) -> list[str]:
+def unexpected_disk_findings(disks: Callable[[], AbstractContextManager[Path]], calls: Sequence[Step]) -> list[str]:
     """Describe each fault in the directory that `disks()` provides, except those that the test has ordered. `calls` are
-    the lines of its fault log. If the disks cannot be judged, say that instead: never raise or warn."""
+    the steps of its fault log. If the disks cannot be judged, say that instead: never raise or warn."""
     try:
         with warnings.catch_warnings(action="ignore"), disks() as folder:
             findings = judge([folder]).findings
@@ -34,8 +35,8 @@ def unexpected_disk_findings(disks: Callable[[], AbstractContextManager[Path]], 
     ]
 
 
-def was_injected(finding: Finding, calls: Sequence[str]) -> bool:
-    """Return whether the lines of a fault log explain a finding."""
+def was_injected(finding: Finding, calls: Sequence[Step]) -> bool:
+    """Return whether the steps of a fault log explain a finding."""
     causes = FAULT_CALLS_BY_FINDING.get(finding.kind, ())
-    harmed = {words[1] for words in map(str.split, calls) if words[0] in causes}
+    harmed = {peer for step in calls if step.call in causes for peer in step.peers}
     return bool(finding.suspects) and harmed.issuperset(finding.suspects)

@@ -8,59 +8,24 @@ import warnings
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from pathlib import PurePath
-from types import FrameType
-from typing import TypeVar
+from dataclasses import replace
+from typing import Any, TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
+from shardkv.tools.common.failed_test import Step
+from shardkv.tools.common.user_code import calling_test_line
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, KnownExit
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 
 T = TypeVar("T")
 
-_SKIPPED_FRAME_PACKAGES = (__name__.partition(".")[0], "contextlib", "trio", "outcome")
-"""The packages whose frames can lie between a test and the record of its call."""
-_TEST_RUNNER_PACKAGES = ("pytest_trio", "_pytest", "pluggy", "threading", "concurrent", "asyncio")
-"""The packages that run tests and tasks. If the search for the test's line reaches one of their frames, it has
-failed."""
+EPISODE_LINE_PREFIX = "churn: "
 
 
 def now_ms() -> int:
     """Return the wall time in ms. In a simulation (`World`), that time is virtual."""
     return int(time.time() * 1000)
-
-
-def calling_test_location() -> str:
-    """Return the place in the test that has led to this call, such as "test_a.py:12", or "" in a task of our own."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in _SKIPPED_FRAME_PACKAGES:
-            return (
-                ""
-                if package in _TEST_RUNNER_PACKAGES
-                else f"{PurePath(frame.f_code.co_filename).name}:{frame.f_lineno}"
-            )
-        frame = frame.f_back
-    return ""
-
-
-class TimedLines(list[str]):
-    """A list of lines that keeps when each was appended, in `times_ms`, and from which place in the test, in `sources`.
-    A line that is replaced keeps both."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.times_ms: list[int] = []
-        self.sources: list[str] = []
-
-    def append(self, line: str) -> None:
-        """Add a line, with the current time and the test's place."""
-        mark_step_count_on_active_error(self)
-        super().append(line)
-        self.times_ms.append(now_ms())
-        self.sources.append(calling_test_location())
 
 
 class FaultLog:
@@ -72,7 +37,7 @@ class FaultLog:
 
     def __init__(self, *, strict: bool = False) -> None:
         self.strict = strict
-        self.lines = TimedLines()
+        self.steps: list[Step] = []
         """What the test has done to its peers, in order."""
         self.ended = 0
         """How often the test has ended a fault, for example with `start` or `heal`."""
@@ -90,11 +55,34 @@ class FaultLog:
         self._blocks: dict[object, str] = {}
         self.awaits = MissingAwaitDetector(self.missed.append)
 
-    def record_kill(self, peers: Iterable[str], why: str) -> None:
-        """Record that the fault in the log's latest line takes `peers` down, for the reason `why`."""
-        self.kills += (
-            KnownExit(self.lines.times_ms[-1], peer, why, EXIT_BY_TEST_STEP, self.lines.sources[-1]) for peer in peers
-        )
+    @property
+    def lines(self) -> list[str]:
+        """The text of each step."""
+        return [step.text for step in self.steps]
+
+    def add(self, call: str, text: str, *peers: str) -> int:
+        """Add a step, with the current time and the test's place. Return its index."""
+        time_ms, line = now_ms(), calling_test_line()
+        mark_step_count_on_active_error(self.steps, time_ms)
+        self.steps.append(Step(time_ms, text, line.place if line else "", call=call, peers=list(peers)))
+        return len(self.steps) - 1
+
+    def amend(self, index: int, **fields: Any) -> None:
+        """Change these fields of a step."""
+        self.steps[index] = replace(self.steps[index], **fields)
+
+    def mark_not_reached(self, index: int) -> None:
+        """Record that the peer has not reached the crash point of a step, which is therefore no fault."""
+        self.amend(index, call="", text=f"{self.steps[index].text} (not reached)")
+
+    def has_call(self, peer: str, *calls: str) -> bool:
+        """Return whether the test has made one of these `calls` for `peer`."""
+        return any(step.call in calls and peer in step.peers for step in self.steps)
+
+    def record_kill(self, why: str) -> None:
+        """Record that the latest step takes its peers down, for the reason `why`."""
+        step = self.steps[-1]
+        self.kills += (KnownExit(round(step.time_ms), peer, why, EXIT_BY_TEST_STEP, step.source) for peer in step.peers)
 
     def report_mistakes(self, mistakes: Iterable[str]) -> None:
         """Report the mistakes, if any, one sentence each: raise `WrongCall` if the log is strict, and warn

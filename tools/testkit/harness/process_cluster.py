@@ -45,6 +45,7 @@ from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
 from shardkv.tools.cluster.remote.peer_calls import POLLING_STATUS_TIMEOUT_S, open_rpc_client, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, failpoint_that_ended_peer
+from shardkv.tools.common.failed_test import Step
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
@@ -401,10 +402,10 @@ class ProcessCluster(Cluster):
         down = self._down() if self._down_at_end is None else self._down_at_end
         return [*format_down_peers(down), *self._log_lines()]
 
-    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[str]] | None:
-        """Return the cluster's directory, its scenario record and the lines of its fault log, or None if the cluster
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[Step]] | None:
+        """Return the cluster's directory, its scenario record and the steps of its fault log, or None if the cluster
         was never started or the test has deleted it."""
-        return (self.folder, self._record(), self._faults.lines) if (self.folder / MANIFEST_FILE).exists() else None
+        return (self.folder, self._record(), self._faults.steps) if (self.folder / MANIFEST_FILE).exists() else None
 
     def _record(self, exits: Sequence[PeerExit] | None = None) -> ScenarioRecord:
         """Return what the test has done up to the cluster's end, or up to now if it still runs. `exits` are those that

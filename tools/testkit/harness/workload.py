@@ -410,9 +410,8 @@ async def checking_clients(
         raise WrongCall(f"reconfigure={reconfigure!r}: it must be True or False")
     if cluster._has_ended or not cluster._service:
         raise WrongCall("a workload needs a running cluster with controllers and the key/value service")
-    lines = cluster._faults.lines
-    lines.append(begins := "the workload begins")
-    prefix = b"workload-%d" % lines.count(begins)
+    cluster._faults.add("workload", "the workload begins")
+    prefix = b"workload-%d" % sum(step.call == "workload" for step in cluster._faults.steps)
     async with AsyncExitStack() as stack:
         clients = {}
         for name in PUT_FRACTION_BY_CLIENT:
@@ -425,7 +424,7 @@ async def checking_clients(
                 await load._begin(nursery, prefix, limit_s, reconfigure)
                 ended_before = cluster._faults.ended
                 yield load
-                lines.append("the workload ends, and checks all keys")
+                cluster._faults.add("final_checks", "the workload ends, and checks all keys")
                 unfinished = await load._finish(limit_s)
                 # Only now, because another task of the test may end a fault while the late answers are awaited.
                 load._ended_a_fault = cluster._faults.ended > ended_before

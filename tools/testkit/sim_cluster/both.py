@@ -19,6 +19,8 @@ from shardkv.config import NSHARDS
 from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
+from shardkv.tools.common.failed_test import Step
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.cluster import Cluster
@@ -100,6 +102,7 @@ class ClusterFactory:
                 yield cluster
             finally:
                 self._end_ms = now_ms()
+                mark_step_count_on_active_error(self._faults.steps)
                 cluster._has_ended, self._down = True, dict(cluster._down())
                 with trio.CancelScope(shield=True):
                     progress = await cluster._progress(cluster._running())
@@ -113,7 +116,7 @@ class ClusterFactory:
         for end in self._exits:
             if end.traceback:
                 self._faults.missed.append(format_bug_exit(end.peer, end.traceback))
-            elif not (end.is_planned or {f"disk_error {end.peer}", f"damage {end.peer}"} & {*self._faults.lines}):
+            elif not (end.is_planned or self._faults.has_call(end.peer, "disk_error", "damage")):
                 self._faults.remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
 
     def _collect_peer_exits(self, cluster: Cluster) -> Iterator[PeerExit]:
@@ -147,7 +150,7 @@ class ClusterFactory:
     def _faults_on_disks(self) -> list[str]:
         """The problems on the peers' final disks that the injected faults do not explain. Read this only after the
         test's event loop has ended, because the result is cached."""
-        return unexpected_disk_findings(self._final_disks, self._faults.lines) if self._ready_ms else []
+        return unexpected_disk_findings(self._final_disks, self._faults.steps) if self._ready_ms else []
 
     def _final_disks(self) -> AbstractContextManager[Path]:
         return nullcontext(self._folder) if self._simulated_half is None else self._simulated_half._final_disks()
@@ -167,8 +170,8 @@ class ClusterFactory:
         assert self._cluster is not None
         return self._cluster._all_disks()
 
-    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[str]] | None:
-        return None if self._cluster is None else (self._kept_disks, self._record(), self._faults.lines)
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[Step]] | None:
+        return None if self._cluster is None else (self._kept_disks, self._record(), self._faults.steps)
 
     def _interrupted_at(self) -> list[tuple[FrameType, int]]:
         """Return the frames in which the test waited when a simulated peer's bug ended it."""

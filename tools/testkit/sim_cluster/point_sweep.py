@@ -114,7 +114,7 @@ class PointSweepRun:
         if self.crash is not None and visit[:3] == self.crash[:3]:
             self._crashed = True
             world.note(line := f"the sweep: {self.crash.describe()}")
-            world._faults.lines.append(line)
+            world._faults.add("sweep", line)
             victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
             why = format_crashed_by_sweep_reason(point)
             self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]

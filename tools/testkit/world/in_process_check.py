@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
+from shardkv.tools.common.user_code import first_user_line, is_stdlib_or_tool
 from shardkv.tools.testkit.world.asyncio.patches import NEEDS_ASYNCIO_HINT
 from shardkv.tools.testkit.world.base.current import HostCrashed, NotSimulated, active, unpatched
 from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher
-from shardkv.tools.testkit.world.base.user_code import first_user_line, is_stdlib_or_tool
 from shardkv.tools.testkit.world.files.cache_detection import ReachableObjectsSnapshot, ReadLog
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
 from shardkv.tools.testkit.world.host import Host

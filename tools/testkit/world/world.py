@@ -21,10 +21,11 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
-from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
+from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error, mark_step_count_on_error
 from shardkv.tools.common.exception_groups import unwrap_single
 from shardkv.tools.common.fault_names import CONNECTION_FAULTS, resolve_fault_kinds
 from shardkv.tools.common.scheduler import seeded_scheduler
+from shardkv.tools.common.user_code import SourceLine, calling_user_line
 from shardkv.tools.testkit.world import tool_conflicts
 from shardkv.tools.testkit.world.asyncio import patches as asyncio_standins
 from shardkv.tools.testkit.world.base import hangs, import_hooks, patches, tasks
@@ -32,7 +33,6 @@ from shardkv.tools.testkit.world.base.current import CURRENT_HOST, active
 from shardkv.tools.testkit.world.base.seeds import Trace, sub_rng
 from shardkv.tools.testkit.world.base.system import HostCoreState, Simulation
 from shardkv.tools.testkit.world.base.time_calls import patch_datetime
-from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_user_line
 from shardkv.tools.testkit.world.base.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.testkit.world.faults import (
     DEFAULT_FAULT_KINDS,
@@ -224,10 +224,16 @@ class World:
 
     def note(self, text: str) -> None:
         """Add `text`, with the current time, to the report that a failure shows."""
-        mark_step_count_on_active_error(self._story)
+        self._mark_errors()
         self._story.append((self._clock.now, text))
         self._story_sources.append(calling_user_line(sys._getframe(1)))
         self._trace.add("note", self._clock.now, text, "")
+
+    def _mark_errors(self) -> None:
+        """Record on each error that is on its way that it came before now, and before all further notes."""
+        mark_step_count_on_active_error(self._story, 1000 * self._clock.now)
+        for error in self._simulation.errors[:1]:  # it cancels the test, and does not pass through it
+            mark_step_count_on_error(self._story, error, 1000 * self._clock.now)
 
     # --- hosts
     # ---------------------------------------------------------------------------------------------------------

@@ -45,7 +45,7 @@ async def test_a_churn_of_a_kvsrv_is_refused_before_it_does_anything(tmp_path: P
     async with ProcessCluster(tmp_path, cuts=True, store="kvsrv", ctrl_peers=1, groups=1, replicas=1) as cluster:
         with pytest.raises(ClusterError, match="group 0 is a kvsrv"):
             await cluster.churn(0)
-        assert not cluster._faults.lines
+        assert not cluster._faults.steps
 
 
 @pytest.mark.medium

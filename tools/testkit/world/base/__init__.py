@@ -14,5 +14,4 @@ cpython_patching   how a function of C code is changed in place
 import_hooks       how a library is changed without importing it
 fidelity_warnings  why a crash may lose less than a real one
 module_state       one such reason: what programs keep in their modules
-user_code          which code is the program's
 """

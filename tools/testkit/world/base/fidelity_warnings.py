@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from shardkv.tools.common.user_code import first_user_line
 from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher
-from shardkv.tools.testkit.world.base.user_code import first_user_line
 
 MAX_NAMES_PER_WARNING = 3
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from shardkv.tools.testkit.world.base.user_code import is_in_installed_package, is_stdlib_or_tool
+from shardkv.tools.common.user_code import is_in_installed_package, is_stdlib_or_tool
 
 MAX_SEARCHED_OBJECTS = 20_000
 """The number of objects after which the search follows only functions and the variables that their code uses."""

@@ -30,11 +30,11 @@ import sniffio
 import trio
 import trio.testing
 
+from shardkv.tools.common.user_code import SIMULATOR_PACKAGE
 from shardkv.tools.testkit.world.base.cpython_patching import BuiltinRedirect, copy_builtin
 from shardkv.tools.testkit.world.base.current import host_or_none, refuse
 from shardkv.tools.testkit.world.base.latency import thread_function_name
 from shardkv.tools.testkit.world.base.system import HostCoreState
-from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
 
 OnHostReplacement = Callable[..., Any]
 

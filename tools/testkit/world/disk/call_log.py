@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
 
+from shardkv.tools.common.user_code import SourceLine
 from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES
-from shardkv.tools.testkit.world.base.user_code import SourceLine
 from shardkv.tools.testkit.world.disk.model import File
 
 MAX_LOGGED_CALLS = 10_000

@@ -19,14 +19,14 @@ from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
-from shardkv.tools.testkit.world.base.current import unpatched
-from shardkv.tools.testkit.world.base.module_state import MAX_FINGERPRINT_OBJECTS, SCALAR_TYPES, ModuleStateWatcher
-from shardkv.tools.testkit.world.base.user_code import (
+from shardkv.tools.common.user_code import (
     TEST_TOOL_PACKAGES,
     SourceLine,
     is_in_installed_package,
     is_stdlib_or_tool,
 )
+from shardkv.tools.testkit.world.base.current import unpatched
+from shardkv.tools.testkit.world.base.module_state import MAX_FINGERPRINT_OBJECTS, SCALAR_TYPES, ModuleStateWatcher
 
 FILE_READING_FUNCTION_NAMES = frozenset(
     {"read", "read_text", "read_bytes", "readline", "readlines", "load", "safe_load"}

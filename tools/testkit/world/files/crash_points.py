@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 import trio
 
+from shardkv.tools.common.user_code import SourceLine, calling_user_line
 from shardkv.tools.testkit.world.base import tasks
 from shardkv.tools.testkit.world.base.current import HostDown, active
-from shardkv.tools.testkit.world.base.user_code import SourceLine, calling_user_line
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, NamedTuple
 
+from shardkv.tools.common.user_code import SIMULATOR_PACKAGE
 from shardkv.tools.testkit.world.base import linux
-from shardkv.tools.testkit.world.base.user_code import SIMULATOR_PACKAGE
 from shardkv.tools.testkit.world.files.descriptors import DELETED_PATH_SUFFIX, path_of_fd, unpatched_builtin
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import HostFiles

@@ -9,9 +9,9 @@ from typing import Any
 
 import trio
 
+from shardkv.tools.common.user_code import calling_user_line
 from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.current import CURRENT_HOST, active, require_live_host
-from shardkv.tools.testkit.world.base.user_code import calling_user_line
 from shardkv.tools.testkit.world.sweeps.sweep_run import FINE_POINT_SERIES, SweepRun
 
 

@@ -19,10 +19,10 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
+from shardkv.tools.common.user_code import user_lines
 from shardkv.tools.testkit.powercut.rules import TOO_MANY_STATES_REMARK
 from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
-from shardkv.tools.testkit.world.base.user_code import is_in_installed_package, is_stdlib_or_tool
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
 from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskCrashStates
 from shardkv.tools.testkit.world.sweeps.sweep_run import (
@@ -111,11 +111,8 @@ class RunOutcome(NamedTuple):
         """Return the outcome of a run that has raised `error`. Of an exception group, the first exception is used."""
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
-        name, place = type(error).__name__, ""
-        for frame, line in traceback.walk_tb(error.__traceback__):
-            file = frame.f_code.co_filename
-            if not is_stdlib_or_tool(frame.f_globals.get("__name__") or "", file) and not is_in_installed_package(file):
-                place = f"{file}:{line}"
+        name, lines = type(error).__name__, user_lines(traceback.walk_tb(error.__traceback__))
+        place = f"{lines[-1].code.co_filename}:{lines[-1].number}" if lines else ""
         text = ": ".join([name, *str(error).strip().splitlines()[:1]])
         return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed), place=place)
 

@@ -10,9 +10,9 @@ import sys
 
 import trio
 
+from shardkv.tools.common.user_code import calling_user_line
 from shardkv.tools.testkit.world.base.latency import STALL_AFTER_SEND_RANGE_S
 from shardkv.tools.testkit.world.base.system import HostCoreState
-from shardkv.tools.testkit.world.base.user_code import calling_user_line
 from shardkv.tools.testkit.world.files.host_files import HostFiles
 from shardkv.tools.testkit.world.sweeps.packets import PacketPoints
 from shardkv.tools.testkit.world.sweeps.sweep_run import FILE_CALL_POINT_SERIES, PAUSE_DURATION_S, SweepRun

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import linecache
+import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
 from functools import cache
+from textwrap import dedent
 from types import CodeType, FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 SIMULATOR_PACKAGE = "shardkv.tools.testkit.world"
 STDLIB_PATH_PREFIXES = (f"{sysconfig.get_path('stdlib')}/", "<frozen ")
 TEST_TOOL_PACKAGES = (__name__.partition(".")[0], "trio", "outcome", "anyio", "pytest", "_pytest", "hypothesis")
 """The packages that run a program under test, and are not part of it."""
+_TEST_RUNNER_PACKAGES = ("pytest_trio", "_pytest", "pluggy", "threading", "concurrent", "asyncio")
+"""The packages that run tests and tasks. The code that has started them has not ordered what they call."""
+MAX_EXCERPT_LINE_CHARS = 200
 
 
 def is_in_installed_package(file: str) -> bool:
@@ -28,6 +34,12 @@ def is_stdlib_or_tool(module: str, file: str) -> bool:
     )
 
 
+def is_user_code(module_globals: dict[str, Any], file: str) -> bool:
+    """Return whether the code in `file`, whose globals are `module_globals`, is the user's: not Python's, a tool's or
+    an installed package's."""
+    return not (is_stdlib_or_tool(module_globals.get("__name__") or "", file) or is_in_installed_package(file))
+
+
 class SourceLine(NamedTuple):
     """A line of a program. It is shown without its folder, so that traces are the same everywhere."""
 
@@ -35,7 +47,42 @@ class SourceLine(NamedTuple):
     number: int
 
     def __str__(self) -> str:
-        return f"{self.code.co_filename.rpartition('/')[2]}:{self.number} ({self.code.co_name})"
+        return f"{self.place} ({self.code.co_name})"
+
+    @property
+    def place(self) -> str:
+        """The file and the number, such as "test_a.py:12"."""
+        return f"{self.code.co_filename.rpartition('/')[2]}:{self.number}"
+
+    def excerpt(self, before: int, after: int = 0) -> str:
+        """Return the line, with up to `before` earlier lines of its function and `after` later lines, all numbered.
+        Return "" if there is no source, as for the generated methods of a dataclass."""
+        source = linecache.getlines(self.code.co_filename)
+        first, last = max(self.number - before, self.code.co_firstlineno), self.number + after
+        code = dedent("".join(f"{line.rstrip()[:MAX_EXCERPT_LINE_CHARS]}\n" for line in source[first - 1 : last]))
+        return "\n".join(
+            f"{'>' if at == self.number else ' '} {at:>{len(str(last))}} {line}"
+            for at, line in enumerate(code.split("\n")[:-1], first)
+        )
+
+
+def user_lines(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLine]:
+    """Return the lines of those `frames` that are in the user's code, in the same order."""
+    return [
+        SourceLine(frame.f_code, at) for frame, at in frames if is_user_code(frame.f_globals, frame.f_code.co_filename)
+    ]
+
+
+def calling_test_line() -> SourceLine | None:
+    """Return the innermost line of the user's code that has led to this call, or None in a task of our own."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if is_user_code(frame.f_globals, frame.f_code.co_filename):
+            return SourceLine(frame.f_code, frame.f_lineno)
+        if str(frame.f_globals.get("__name__")).partition(".")[0] in _TEST_RUNNER_PACKAGES:
+            break
+        frame = frame.f_back
+    return None
 
 
 def calling_user_line(frame: FrameType | None) -> SourceLine | None:
