@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 
+from shardkv.tools.pytest_plugin import story
 from shardkv.tools.pytest_plugin.bytecode import use_installed_bytecode
 from shardkv.tools.pytest_plugin.failure_pages import (
     cancel_pytest_timeout,
@@ -56,8 +57,9 @@ def __dir__() -> list[str]:
 
 
 def pytest_addhooks(pluginmanager: pytest.PytestPluginManager) -> None:
-    """Add the fixtures. pytest calls this when it loads the plugin."""
+    """Add the fixtures, and the hooks of the story. pytest calls this when it loads the plugin."""
     add_fixtures(pluginmanager)
+    pluginmanager.register(story)  # `pytest_plugins` warns about a module that is imported already
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -133,12 +135,11 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     report = outcome.get_result()
     # Nobody reads the other runs of a sweep, and each of their reports would leave a copy of the disks.
     if report.failed and state.reported:
-        is_over = not state.is_in_call
-        if is_over and call.excinfo is not None:
+        if not state.is_in_call and call.excinfo is not None:
             cancel_pytest_timeout(item)
         if state.notes:
-            report.sections.append(("shardkv", "\n".join(line for lines in state.notes for line in lines())))
-        if is_over and is_soft_failure(report):  # which a strict XPASS is not
+            story.add_to_story(report, "shardkv", "\n".join(line for lines in state.notes for line in lines()))
+        if is_soft_failure(report):  # which a strict XPASS is not
             save_failure_for_page(item, call, report)
     if report.when == "teardown":
         # They keep whole worlds in memory.

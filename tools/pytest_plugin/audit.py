@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.pytest_plugin.items import state_if_any, state_of
+from shardkv.tools.pytest_plugin.story import add_to_story
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.audit.results import AuditResults
@@ -40,7 +41,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
         return
     report, state = outcome.get_result(), state_of(item)
     if report.failed and (lines := [line for results in _audit_results(item) for line in results.take_failure()]):
-        report.sections.append(("shardkv restarts", "\n".join(lines)))
+        add_to_story(report, "shardkv restarts", "\n".join(lines))
     if report.when != "teardown":
         return
     state.restarts.update((one.extent, one.gap) for results in _audit_results(item) for one in results.restarts)

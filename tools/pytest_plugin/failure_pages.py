@@ -23,7 +23,8 @@ from weakref import WeakKeyDictionary
 import pytest
 
 from shardkv.tools.pytest_plugin.items import real_or_sim_case, state_of
-from shardkv.tools.pytest_plugin.options import option_value
+from shardkv.tools.pytest_plugin.options import is_worker
+from shardkv.tools.pytest_plugin.story import add_to_story
 
 PAGES_FOLDER = "shardkv-pages"
 REPORT_SECTION_TITLE = "shardkv page"
@@ -60,12 +61,15 @@ def cancel_pytest_timeout(item: pytest.Item) -> None:
 def save_failure_for_page(item: pytest.Item, call: Any, report: pytest.TestReport) -> None:
     """Write the records of a failed test's clusters, and keep what its page needs."""
     state, pages = state_of(item), item.config.pluginmanager.get_plugin(_PLUGIN_NAME)
-    # The first failure has the page: one in the teardown would only replace it.
-    subjects, state.page_subjects = state.page_subjects, []
-    if not subjects or pages is None:
+    if not state.page_subjects or pages is None:
         return
     page = {"key": f"{item.nodeid.partition('[')[0]} {real_or_sim_case(item).kind}"}
     setattr(report, PAGE_REPORT_ATTR, page)
+    if state.is_in_call:  # its cluster or world still runs, and later no longer shows this moment
+        page["problem"] = "the test goes on after a failed subtest. For a page, make this check outside of a subtest"
+        return
+    # The first failure has the page: one in the teardown would only replace it.
+    subjects, state.page_subjects = state.page_subjects, []
     with _catching_page_errors(page):
         from shardkv.tools.pytest_plugin.failure_facts import prepare_page
 
@@ -140,9 +144,9 @@ class _FailurePages:
             return
         if draw is not None and page["key"] not in self._drawn:
             self._draw(draw, page)
-        if not (hasattr(self._config, "workerinput") or option_value(self._config, "--sim-reports")):
+        if not is_worker(self._config):
             delattr(report, PAGE_REPORT_ATTR)
-            report.sections.append((REPORT_SECTION_TITLE, page.get("lines", "") + self._publish(report.nodeid, page)))
+            add_to_story(report, REPORT_SECTION_TITLE, page.get("lines", "") + self._publish(report.nodeid, page))
 
     def _draw(self, draw: _Draw, page: dict[str, str]) -> None:
         # Attempts count, not pages, so that the limit also bounds the time.

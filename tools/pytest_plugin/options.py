@@ -271,6 +271,11 @@ def options_of(config: pytest.Config) -> PluginOptions | None:
     return getattr(config, "_shardkv_options", None)
 
 
+def is_worker(config: pytest.Config) -> bool:
+    """Return whether this process sends its reports to another one, as a worker of xdist or `--sim-executor`."""
+    return hasattr(config, "workerinput") or bool(option_value(config, "--sim-reports"))
+
+
 def option_value(config: pytest.Config, option: str) -> Any:
     """Return the value of the plugin's `option`. Use this instead of `config.getoption`, which may return the project's
     option of the same name."""

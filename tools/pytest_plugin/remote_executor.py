@@ -176,7 +176,7 @@ class _ReportFileWriter:
 
     def __init__(self, config: pytest.Config, file: str) -> None:
         self.config = config
-        self.file = Path(file)
+        self.file = config.invocation_params.dir / file  # a test may change the working directory
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Append `report` to the file as one line of JSON."""

@@ -20,6 +20,7 @@ import pytest
 from shardkv.shell import command
 from shardkv.tools.pytest_plugin.items import file_of, state_of, uses_fixture
 from shardkv.tools.pytest_plugin.options import option_value
+from shardkv.tools.pytest_plugin.story import add_to_story
 from shardkv.tools.pytest_plugin.world_fixture import runs_in_world
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def _shrink(
         state.cluster_run is not None and state.cluster_run.crash
     ):
         text = "A failure at a crash point is not shrunk: in a smaller world its number would mean another point."
-        next(report for report in reports if report.failed).sections.append(("shrunk", text))
+        add_to_story(next(report for report in reports if report.failed), "shrunk", text)
         return reports
     until = time.monotonic() + SHRINK_TIME_LIMIT_S
     limit_s = world.limit_s if world._ended_s is None else min(world.limit_s, 2 * world._ended_s + 60)
@@ -114,7 +115,7 @@ def _shrink(
         if plan != drawn:
             lines.append("the report above shows that world, but its command with the seed repeats the original run")
     failed = next(report for report in reports if report.failed)
-    failed.sections.append(("shrunk", "\n".join(lines)))
+    add_to_story(failed, "shrunk", "\n".join(lines))
     return reports
 
 

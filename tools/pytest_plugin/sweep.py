@@ -28,6 +28,7 @@ from shardkv.tools.pytest_plugin.items import (
 )
 from shardkv.tools.pytest_plugin.options import RERUN_FAULT_FREE_ENV_VAR, available_option_name, option_value
 from shardkv.tools.pytest_plugin.replay import handling_sweep_interruption, is_soft_failure, rerun_unreported
+from shardkv.tools.pytest_plugin.story import add_to_story
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import FailureCause, RunOutcome
@@ -298,7 +299,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
     if report.failed:
         lines = [verdict.summary, *filter(None, [problem]), *verdict.failures]
         lines += _explain_run_and_keep_folder(item, state, verdict, report, call)
-        report.sections.append(("crash points", "\n".join(lines)))
+        add_to_story(report, "crash points", "\n".join(lines))
 
 
 def _explain_run_and_keep_folder(

@@ -239,7 +239,8 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
         return
     try:
         if file:
-            _write_events(Path(file), item.name, world, events)
+            # The test may have changed the working directory.
+            _write_events(item.config.invocation_params.dir / file, item.name, world, events)
         if twice and outcome.excinfo is None and os.environ.get(CHILD_PYTEST_ROLE_ENV_VAR) != "rerun":
             _check_same_events(
                 [_format_trace_event(*event) for event in events], _rerun_in_subprocess(item, world.seed)
