@@ -5,48 +5,110 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from functools import cached_property
+from hashlib import sha256
 from pathlib import Path
 
-from shardkv.places import SECRET_FILE, TOKEN_FILE
-from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_PATTERN
+from shardkv.places import PEER_NAME_PREFIX, SECRET_FILE, TOKEN_FILE, parse_peer_name
+from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_BYTES, TOKEN_PATTERN, token_id
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
 
 SECRET_FRAGMENT_DIGITS = 8
 """The number of consecutive digits of a token that count as a leak and are redacted. pytest shortens a long value to a
 dozen characters at each end."""
+MAX_SEARCHED_BYTES = 128
+"""How much of a binary value is searched for issued tokens, which takes three hashes for each byte."""
+_DIGITS_PATTERN = re.compile(
+    r"\\u[0-9a-f]{4}|\\."  # steps over an escape, whose digits are no part of what follows it
+    rf"|(?P<prefix>0x)?(?P<digits>[0-9a-fA-F]{{{SECRET_FRAGMENT_DIGITS},}})(?=(?P<cut> ?\.\.\.)?)"
+)
 
 
 class TokenRedactor:
-    """A redactor for the tokens of a test's clusters. If there are real clusters (`folders`), they may have issued
-    further tokens, so everything that looks like a token is redacted. Fragments of the tokens in the error's `message`
-    are then redacted too."""
+    """A redactor for the tokens of a test's clusters.
+
+    The cluster's own tokens are in files. But real clusters (`folders`) may have *issued* further ones, of which only
+    the verifiers are stored. So with real clusters, all text that looks like a token is redacted, and so are fragments
+    of such text in the error's `message`. A binary value, written as `0x...`, is redacted only if it holds a secret.
+    """
 
     def __init__(self, folders: Sequence[Path], message: str) -> None:
-        texts = []
+        self._folders = folders
+        self._lacks_a_file = False
+        texts = [os.environ.get("SHARDKV_TOKEN", "")]
         for file in (folder / name for folder in folders for name in (SECRET_FILE, TOKEN_FILE)):
-            with suppress(OSError, ValueError):  # the test may have deleted it
+            try:
                 texts.append(read_text(file, MAX_TOKEN_FILE_BYTES))
-        self._hides_all = bool(folders)
-        texts += [os.environ.get("SHARDKV_TOKEN", ""), message if self._hides_all else ""]
-        self._tokens = {token.lower() for text in texts for token in TOKEN_PATTERN.findall(text)}
-        # The tokens of a simulation repeat one byte, and so do many innocent numbers.
-        self._parts = {part for token in self._tokens for part in _secret_fragments(token) if len(set(part)) > 2}
+            except (OSError, ValueError):  # the test may have deleted it
+                self._lacks_a_file = True
+        tokens = {token.lower() for token in TOKEN_PATTERN.findall(" ".join(texts))}
+        verifiers = {sha256(bytes.fromhex(token)).hexdigest() for token in tokens if len(token) == 2 * TOKEN_BYTES}
+        self._secrets = _Secrets(tokens | verifiers)
+        self._suspects = _Secrets(set(TOKEN_PATTERN.findall(message.lower())) if folders else set())
 
     def hide(self, text: str) -> str:
-        """Replace the known tokens in `text` and their fragments, and with real clusters also whatever looks like a
-        token. Decimal numbers of up to 14 digits are kept, and JSON stays valid."""
+        """Redact the secrets in `text`. Call this before you shorten it, and mark the cut with "...". Decimal numbers
+        of up to 14 digits are kept, and JSON stays valid."""
+        return _DIGITS_PATTERN.sub(self._checked, text)
 
-        def checked(match: re.Match[str]) -> str:
-            digits = match["digits"]
-            # A short number may be a time in the page's data, which must stay a number.
-            if digits is None or (digits.isdecimal() and len(digits) <= 14):
-                return match[0]
-            is_known = digits.lower() in self._tokens or not self._parts.isdisjoint(_secret_fragments(digits))
-            return REDACTED_TOKEN if is_known or (self._hides_all and TOKEN_PATTERN.match(digits)) else digits
+    def _checked(self, match: re.Match[str]) -> str:
+        prefix, digits, is_cut = match["prefix"] or "", match["digits"], bool(match["cut"])
+        # A short number may be a time in the page's data, which must stay a number.
+        if digits is None or (not prefix and digits.isdecimal() and len(digits) <= 14):
+            return match[0]
+        if self._secrets.found_in(digits):
+            return prefix + REDACTED_TOKEN
+        if prefix and (is_cut or len(digits) % 2 == 0):
+            return prefix + self._checked_binary(digits, is_cut=is_cut)
+        if self._suspects.found_in(digits) or (self._folders and TOKEN_PATTERN.match(digits)):
+            return prefix + REDACTED_TOKEN
+        # pytest and the readers of logs shorten values before we see them, and a part of a token has no verifier.
+        is_part = is_cut or match.string.endswith("...", 0, match.start())
+        return prefix + (REDACTED_TOKEN if is_part and self._issued_ids != set() else digits)
 
-        # The first two alternatives step over an escape, whose digits are no part of what follows it.
-        return re.sub(rf"\\u[0-9a-f]{{4}}|\\.|(?P<digits>[0-9a-fA-F]{{{SECRET_FRAGMENT_DIGITS},}})", checked, text)
+    def _checked_binary(self, digits: str, *, is_cut: bool) -> str:
+        """Return what may be shown of a binary value's `digits`, in which no known secret was found."""
+        data = bytes.fromhex(digits[: len(digits) // 2 * 2])
+        as_text = data.decode("latin-1") + ("..." if is_cut else "")
+        if self.hide(as_text) != as_text:  # a token's text among other bytes, as in a pickle
+            return REDACTED_TOKEN
+        if (len(data) < TOKEN_BYTES and not is_cut) or (issued := self._issued_ids) == set():
+            return digits
+        head = data[:MAX_SEARCHED_BYTES]
+        parts = (head[at : at + TOKEN_BYTES] for at in range(len(head) - TOKEN_BYTES + 1))
+        ids = (token_id(verifier).hex() for part in parts for verifier in (part, sha256(part).digest()))
+        if issued is None or not issued.isdisjoint(ids):
+            return REDACTED_TOKEN
+        if is_cut or head != data:  # a token may begin in the last bytes
+            return head[: 1 - TOKEN_BYTES].hex() + REDACTED_TOKEN
+        return digits
+
+    @cached_property
+    def _issued_ids(self) -> set[str] | None:
+        """The ids of all tokens that the clusters have issued, or None if not all their tokens can be recognized."""
+        ids: set[str] = set()
+        for folder in self._folders:
+            from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
+
+            peers = (peer for peer in folder.glob(f"{PEER_NAME_PREFIX}0-*") if parse_peer_name(peer.name))
+            answers = [row["names"] for row in ask_each_or_empty("tokens", peers).values() if row]
+            if self._lacks_a_file or not answers:
+                return None
+            ids.update(*answers)
+        return ids
+
+
+class _Secrets:
+    """Secrets in lower-case hex digits, which are recognized by their fragments too."""
+
+    def __init__(self, secrets: set[str]) -> None:
+        self._whole = secrets
+        # The tokens of a simulation repeat one byte, and so do many innocent numbers.
+        self._parts = {part for secret in secrets for part in _secret_fragments(secret) if len(set(part)) > 2}
+
+    def found_in(self, digits: str) -> bool:
+        """Return whether `digits` are a secret, or contain a fragment of one."""
+        return digits.lower() in self._whole or not self._parts.isdisjoint(_secret_fragments(digits))
 
 
 def _secret_fragments(digits: str) -> Iterator[str]:

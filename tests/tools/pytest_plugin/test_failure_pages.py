@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import shardkv.disks
+from shardkv.raftlog.net.access import Token, token_id
 from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE, read_record
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.pytest_plugin.redaction import TokenRedactor
@@ -182,6 +183,9 @@ def check_unreadable_records(folder):
 
 
 REAL = """
+import os, pickle
+from shardkv.raftlog.net.access import Role, Token
+
 def test_real(shardkv_cluster):
     with shardkv_cluster(ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
         token, secret = ((cluster.folder / name).read_text().strip() for name in ("admin.token", "cluster.secret"))
@@ -189,6 +193,13 @@ def test_real(shardkv_cluster):
         async def store():
             async with cluster.client() as kv:
                 await kv.put("stored-token", token.encode())
+                await kv.put("plain", bytes(range(0xE0, 0x100)))
+                issued = Token(os.urandom(32))
+                (cluster.folder.parent / "issued").write_text(issued.text)
+                await cluster.controller_client().grant("shop", issued, Role.READ)
+                for value in issued.secret, issued.text.encode(), issued.verifier, bytes.fromhex(secret[-64:]):
+                    for padded in value, b"-" * 40 + value, b"-" * 980 + value, pickle.dumps(value):
+                        await kv.put("secret", padded)
 
         cluster.run(store)
         cluster.run(cluster.kill, "server-1-0")  # the kill
@@ -204,9 +215,12 @@ def test_the_page_of_real_processes_has_no_secret(tmp_path):
     (record,) = tmp_path.glob(f"runs/test_real0/cluster-1/{RECORD_FILE}")
     entries = zlib.decompress(urlsafe_b64decode(re.search(r'id="packed"[^>]*>([^<]*)', html)[1])).decode()
     assert "stored-token" in entries and f"the test killed it ({line_of(REAL, 'the kill')})" in PageContents(html).words
-    for name in "admin.token", "cluster.secret":
-        digits = re.search("[0-9a-f]{48,}", record.with_name(name).read_text())[0]
-        assert not [at for at in range(len(digits) - 11) if digits[at : at + 12] in html + entries + record.read_text()]
+    assert f"put plain = 0x{bytes(range(0xE0, 0x100)).hex()}" in entries
+    shown = html + entries + record.read_text()
+    for name in "admin.token", "cluster.secret", "../issued":
+        token = Token.parse((record.parent / name).read_text())
+        for digits in token.secret.hex(), token.verifier.hex(), token.secret.hex().encode().hex():
+            assert not [at for at in range(len(digits) - 15) if digits[at : at + 16] in shown], name
     crashes = [event.peer for event in shardkv.disks.open(record.parent).timeline() if event.kind == "crash"]
     assert crashes == ["server-1-0"]
     assert [file.stat().st_mode & 0o777 for file in (record, Path(page_line(report)))] == [0o600, 0o600]
@@ -219,6 +233,41 @@ def test_parts_of_a_token_are_hidden_and_other_numbers_stay(tmp_path):
     assert hide(text) == "'(hidden)...(hidden)' (hidden) at 1800000002099 in cluster feedbeef01"
     assert json.loads(hide(json.dumps([f"é{token}", f"\f{token}"]))) == ["é(hidden)", "\f(hidden)"]
     assert TokenRedactor([], token).hide(text) == text  # without real peers, these can only be hashes
+
+
+OWN, ISSUED = Token(bytes(range(32))), Token(bytes(range(100, 228, 4)))
+PLAIN = bytes(range(0xFF, 0x37, -1))
+
+
+def redactor_of_a_cluster(folder, issued, message=""):
+    for name in "admin.token", "cluster.secret":
+        (folder / name).write_text(OWN.text)
+    redactor = TokenRedactor([folder], message)
+    redactor._issued_ids = {token_id(token.verifier).hex() for token in issued}
+    return redactor
+
+
+def test_a_binary_value_is_shown_unless_it_holds_a_secret(tmp_path):
+    hide = redactor_of_a_cluster(tmp_path, [ISSUED], message=PLAIN.hex()).hide
+    assert hide(f"0x{PLAIN[:64].hex()} {PLAIN[:64].hex()}") == f"0x{PLAIN[:64].hex()} (hidden)"
+    for secret in OWN.secret, OWN.secret[3:9], OWN.verifier, ISSUED.secret, ISSUED.verifier, ISSUED.text.encode():
+        for value in secret, PLAIN[:5] + secret + PLAIN[:5]:
+            assert hide(f"put a = 0x{value.hex()}") == "put a = 0x(hidden)"
+    # Without the cluster's files, nothing shows that the value is no token.
+    assert TokenRedactor([tmp_path / "deleted"], "").hide(f"0x{PLAIN.hex()}") == "0x(hidden)"
+
+
+def test_what_may_be_a_part_of_an_issued_token_is_hidden_at_a_cut(tmp_path):
+    shown = {
+        f"0x{(PLAIN[:40] + ISSUED.secret)[:64].hex()}... (72 bytes)": f"0x{PLAIN[:33].hex()}(hidden)... (72 bytes)",
+        f"0x{(PLAIN[:120] + ISSUED.secret).hex()}": f"0x{PLAIN[:97].hex()}(hidden)",
+        f"0xff{ISSUED.text[:40].encode().hex()}... (65 bytes)": "0x(hidden)... (65 bytes)",
+        f"'token: {ISSUED.text[:40]}... (71 bytes)'": "'token: (hidden)... (71 bytes)'",
+        f"'{ISSUED.text[:20]}...{ISSUED.text[-20:]}'": "'(hidden)...(hidden)'",
+    }
+    hide = redactor_of_a_cluster(tmp_path, [ISSUED]).hide
+    assert {text: hide(hide(text)) for text in shown} == shown
+    assert list(map(redactor_of_a_cluster(tmp_path, []).hide, shown)) == list(shown)
 
 
 WORLDS = """
