@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import re
 import signal
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
+from time import monotonic, process_time  # bound now, because a failed test's patch of `time` is still in force
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -32,7 +34,9 @@ MAX_PAGES_PER_RUN = 20
 """The maximum number of pages per pytest run. One bug can fail hundreds of tests, and each page takes about half a
 second."""
 PAGE_RENDER_TIMEOUT_S = 20.0
-"""The time limit for each step of making a page: preparing, drawing and writing it."""
+"""The limit of this process's CPU time for each step of making a page: preparing, drawing and writing it."""
+PAGE_HANG_TIMEOUT_S = 120.0
+"""The limit of real time for each step. It is much longer, because a step on a busy machine mostly waits for its turn."""
 PAGE_REPORT_ATTR = "shardkv_page"
 """The report attribute that carries the page: a dict with the `key` of its test function, and the `html` or a
 `problem`. It has neither if the process has drawn a page for that function already. With the `html` come `lines`, which
@@ -82,27 +86,32 @@ def _catching_page_errors(page: dict[str, str]) -> Iterator[None]:
     try:
         with warnings.catch_warnings(action="ignore"), _time_limit():
             yield
-    except _TooSlow:
-        page["problem"] = f"it took more than {PAGE_RENDER_TIMEOUT_S:g} s"
+    except _TooSlow as error:
+        page["problem"] = f"it took more than {error}"
     except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001  # tidy: see the module's rule
         page["problem"] = _escape_lone_surrogates(" ".join(f"{type(error).__name__}: {error}".split())[:300])
 
 
 @contextmanager
 def _time_limit() -> Iterator[None]:
-    """Raise `_TooSlow` in the block after `PAGE_RENDER_TIMEOUT_S`. Another alarm, such as pytest-timeout's, is
+    """Raise `_TooSlow` in the block when it reaches one of the two limits. Another alarm, such as pytest-timeout's, is
     suspended meanwhile. There is no limit outside the main thread."""
     if threading.current_thread() is not threading.main_thread():  # only that one gets signals
         yield
         return
 
+    began_cpu_s, began_s = process_time(), monotonic()
+
     def interrupt(*_: object) -> None:
-        raise _TooSlow
+        if process_time() - began_cpu_s >= PAGE_RENDER_TIMEOUT_S:
+            raise _TooSlow(f"{PAGE_RENDER_TIMEOUT_S:g} s of CPU time")
+        if monotonic() - began_s >= PAGE_HANG_TIMEOUT_S:
+            raise _TooSlow(f"{PAGE_HANG_TIMEOUT_S:g} s")
 
     other_timer = signal.setitimer(signal.ITIMER_REAL, 0)
     other_handler = signal.signal(signal.SIGALRM, interrupt)
     try:
-        # It repeats, because the cleanup of an interrupted question waits for the reader, which may hang.
+        # It repeats even after it has raised, because the cleanup of an interrupted question may hang too.
         signal.setitimer(signal.ITIMER_REAL, PAGE_RENDER_TIMEOUT_S, 1.0)
         yield
     finally:
@@ -115,6 +124,16 @@ def _escape_lone_surrogates(text: str) -> str:
     """Escape lone surrogates, as in a file name that is no UTF-8. With one in a report, xdist would end the whole
     run."""
     return text.encode(errors="backslashreplace").decode()
+
+
+def _file_stem(test: str) -> str:
+    """Return the name of the page for the node id `test`, without a suffix, and without tokens in its parameters."""
+    from shardkv.raftlog.net.access import redact_tokens
+    from shardkv.tools.pytest_plugin.redaction import TokenRedactor
+
+    name = TokenRedactor([], "").hide(redact_tokens(test.partition("::")[2]))
+    encoding = sys.getfilesystemencoding()  # it may lack a letter, and the limit of a name's length is in bytes
+    return re.sub(r"\W+", "-", name).strip("-").encode(encoding, "ignore")[:100].decode(encoding, "ignore") or "test"
 
 
 def _too_many_pages_message() -> str:
@@ -180,7 +199,7 @@ class _FailurePages:
 
         folder: Path = self._config._tmp_path_factory.getbasetemp() / PAGES_FOLDER  # type: ignore[attr-defined]
         folder.mkdir(mode=0o700, exist_ok=True)
-        stem = re.sub(r"[^A-Za-z0-9_]+", "-", test.partition("::")[2]).strip("-")[:100] or "test"
+        stem = _file_stem(test)
         names = (f"{stem}-{number}.html" if number > 1 else f"{stem}.html" for number in count(1))
         file = next(folder / name for name in names if not (folder / name).exists())
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import signal
 import zlib
 from base64 import urlsafe_b64decode
 from pathlib import Path
@@ -15,6 +16,7 @@ import shardkv.disks
 from shardkv.raftlog.net.access import Token, token_id
 from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE, read_record
 from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.tools.pytest_plugin import failure_pages
 from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from tests.support.chromium import chromium
 from tests.support.inner_pytest import failure_reports, run_test_file
@@ -270,6 +272,26 @@ def test_what_may_be_a_part_of_an_issued_token_is_hidden_at_a_cut(tmp_path):
     assert list(map(redactor_of_a_cluster(tmp_path, []).hide, shown)) == list(shown)
 
 
+def test_the_name_of_a_page_keeps_letters_of_any_script_and_has_no_token():
+    assert failure_pages._file_stem("a.py::test_запись[sim]") == "test_запись-sim"
+    assert failure_pages._file_stem(f"a.py::test_it[{'x' * 50}-{ISSUED.text}]") == f"test_it-{'x' * 50}-hidden"
+    assert failure_pages._file_stem(f"a.py::test_{'鍵' * 100}") == f"test_{'鍵' * 31}"
+
+
+@pytest.mark.parametrize(
+    ("cpu_s", "real_s", "problem"),
+    [(2, 100, None), (21, 21, "it took more than 20 s of CPU time"), (0, 121, "it took more than 120 s")],
+    ids=["starved", "busy", "hung"],
+)
+def test_waiting_for_a_busy_machine_is_not_taken_for_a_slow_page(monkeypatch, cpu_s, real_s, problem):
+    monkeypatch.setattr(failure_pages, "process_time", iter([0, cpu_s]).__next__)
+    monkeypatch.setattr(failure_pages, "monotonic", iter([0, real_s]).__next__)
+    page = {}
+    with failure_pages._catching_page_errors(page):
+        signal.raise_signal(signal.SIGALRM)
+    assert page.get("problem") == problem
+
+
 WORLDS = """
 import pytest, trio
 from pathlib import Path
@@ -412,6 +434,7 @@ def test_a_cut_that_a_fixture_heals_after_the_failure_was_in_force(tmp_path):
 
 TROUBLE = """
 import pytest, signal, time, warnings
+from unittest import mock
 from shardkv.tools.common.page import Page
 from shardkv.tools.pytest_plugin import failure_pages
 
@@ -425,8 +448,9 @@ def troubled(page):
     if "struck" in page.title:
         pytest.fail("Timeout")
     if "hangs" in page.title:
-        signal.setitimer(signal.ITIMER_REAL, 0.01)  # the page's own limit, which is over now
-        time.sleep(100)
+        with mock.patch.object(failure_pages, "monotonic", lambda: time.monotonic() + 120):
+            signal.setitimer(signal.ITIMER_REAL, 0.01)  # the page's own alarm
+            time.sleep(100)
     if "timeout" in page.title:
         time.sleep(0.6)
     return html(page)
@@ -457,7 +481,7 @@ def test_a_page_that_cannot_be_made_costs_one_line(tmp_path):
     assert {name: page_line(report) for name, report in failure_reports(output).items()} == {
         "test_raises": "no page: OSError: no space",
         "test_struck": "no page: Failed: Timeout",
-        "test_hangs": "no page: it took more than 20 s",
+        "test_hangs": "no page: it took more than 120 s",
         "test_timeout": str(tmp_path / "runs/shardkv-pages/test_timeout.html"),
         "test_fifth": str(tmp_path / "runs/shardkv-pages/test_fifth.html"),
         "test_sixth": "no page: a run makes at most 5",
