@@ -21,7 +21,7 @@ from shardkv.places import (
     settings_file,
 )
 from shardkv.shell import command
-from shardkv.store.directory import list_non_ignored_names
+from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, list_non_ignored_names
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_DATA_SUBFOLDER, REPLACED_PEER_SUFFIX
 from shardkv.user_files import read_toml, without_secrets
 
@@ -307,14 +307,21 @@ def is_folder(path: Path) -> bool:
 
 def _children(path: Path) -> list[Path]:
     try:
-        return sorted(path.iterdir())
+        # An archive from macOS repeats the names of all its folders in this one, with only their attributes.
+        return sorted(child for child in path.iterdir() if child.name != "__MACOSX")
     except OSError:
         return []
 
 
 def _is_peer_directory(path: Path) -> bool:
+    """Return whether `path` looks like a peer's directory, even like one that has lost its files."""
+    databases = [folder for folder in (path / "log", path / "state") if is_folder(folder)]
+    files = [folder / name for folder in databases for name in (DATA_FILE, LOCK_FILE, OWNER_FILE)]
     # With the marker, log/ and state/ may be gone: the next start puts a rescued copy of them back.
-    return is_folder(path / "log") or is_folder(path / "state") or os.access(path / PUT_BACK_MARKER_FILE, os.F_OK)
+    if len(databases) == 2 or any(os.access(file, os.F_OK) for file in (*files, path / PUT_BACK_MARKER_FILE)):
+        return True
+    # Other programs have a log/ too, as in a copy of /var.
+    return bool(databases) and (parse_peer_name(path.stem) is not None or has_settings(path))
 
 
 def _has_peer_name(path: Path) -> bool:
