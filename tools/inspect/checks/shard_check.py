@@ -15,16 +15,17 @@ from shardkv.tools.inspect.checks import cluster_findings
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.consistency_rules import RequiredMoveStep, required_move_steps
-from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFacts, ShardFacts
+from shardkv.tools.inspect.messages.disk_facts import ChangeTimes, ControllerRecords, DiskFacts, ShardFacts
 
 
 class CommittedConfig(NamedTuple):
     """The controllers' records (`records`) as of their last entry that is certainly committed. `changes` has the shard
-    moves that the same disk lists, as (change, shard, old gid, new gid). They may include those of later, uncommitted
-    entries."""
+    moves that the same disk lists, as (change, shard, old gid, new gid). They and `times` may include those of later,
+    uncommitted entries."""
 
     records: ControllerRecords
     changes: tuple[tuple[int, int, int, int], ...]
+    times: tuple[ChangeTimes, ...]
 
 
 def committed_config(controllers: ReplicaGroup | None) -> CommittedConfig | None:
@@ -38,7 +39,7 @@ def committed_config(controllers: ReplicaGroup | None) -> CommittedConfig | None
         for number, stored in enumerate(disk.facts.stages or ()):
             # The first stage is the stored state.
             if number == 0 or controllers.commitment.commit_status(stored.at) == "yes":
-                committed.append(CommittedConfig(stored, disk.facts.changes))
+                committed.append(CommittedConfig(stored, disk.facts.changes, disk.facts.change_times))
     return max(committed, key=lambda records: records.records.at, default=None)
 
 

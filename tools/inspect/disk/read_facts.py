@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from shardkv.config import NO_OWNER_GID
+from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
     NEXT_CHANGE_KEY,
@@ -304,7 +305,7 @@ def shard_facts_in_state(machine: VersionedMachine, state: ReadTxn) -> Iterator[
 
 
 def _controller_facts(view: PeerView, applied: LogId, renewed: bool) -> Row:
-    """Return a controller's {stages, changes}.
+    """Return a controller's {stages, changes, change_times}.
 
     "stages" has a version of the controllers' records for the stored state, and for each later entry that changes them,
     committed or not. "changes" has the result of `_past_owner_changes`.
@@ -324,9 +325,26 @@ def _controller_facts(view: PeerView, applied: LogId, renewed: bool) -> Row:
             if records != (records := read()):
                 stages.append({"at": entry.id, **_decode_controller_records(records, renewed)})
         last = stages[-1]["current"]
-        past = ((num, value(config_key(num))) for num in range(max(last - MAX_CONFIGS_COMPARED, 1), last + 1))
-        owners = ((num, unpack_past_config(record).config.shards) for num, record in past if record is not None)
-        return {"stages": stages, "changes": list(_past_owner_changes(owners, unpack_repairs(records[2])))}
+        stored = (value(config_key(num)) for num in range(max(last - MAX_CONFIGS_COMPARED, 1), last + 1))
+        history = [unpack_past_config(record) for record in stored if record is not None]
+        return {
+            "stages": stages,
+            "changes": list(_past_owner_changes(history, unpack_repairs(records[2]))),
+            "change_times": _change_times(history, records[1]),
+        }
+
+
+def _change_times(history: list[PastConfig], following: bytes | None) -> list[Row]:
+    """Return the fields of `disk_facts.ChangeTimes` for each change in `history`, and for the record `next`."""
+    rows: dict[int, Row] = {}
+    for config, _, begun_ms, in_force_ms in history:
+        owners = sorted(set(config.shards))
+        rows[config.num] = {"begun_ms": begun_ms, "in_force_ms": in_force_ms, "owners": owners, "targets": owners}
+    if following is not None:
+        change = unpack_change(following)
+        row = rows.setdefault(change.config.num, {"begun_ms": change.time_ms, "in_force_ms": 0, "owners": []})
+        row["targets"] = sorted(set(change.config.shards))
+    return [{"num": num, **row} for num, row in rows.items()]
 
 
 def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool) -> Row:
@@ -371,16 +389,15 @@ def _decode_controller_records(records: tuple[bytes | None, ...], renewed: bool)
     }
 
 
-def _past_owner_changes(
-    owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs
-) -> Iterator[tuple[int, int, int, int]]:
-    """Yield (change number, shard, old group, new group) for each move between the configurations in `owners`.
+def _past_owner_changes(history: list[PastConfig], repairs: Repairs) -> Iterator[tuple[int, int, int, int]]:
+    """Yield (change number, shard, old group, new group) for each move between the configurations in `history`.
 
     The assignments in the oldest of those configurations are attributed to change 1, since the real number cannot be
     lower. So are those made by a rebuild or a recovery, because the group may have had the shard before.
     """
     before: tuple[int, ...] = ()
-    for num, shards in owners:
+    for past in history:
+        num, shards = past.config.num, past.config.shards
         for shard, gid in enumerate(shards):
             old = before[shard] if before else NO_OWNER_GID
             if gid != old:

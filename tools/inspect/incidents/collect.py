@@ -43,18 +43,40 @@ def collect_incidents(
     ]
     found = [_fault_incident(finding, members) for finding in findings if finding.severity == "fault"]
     found += _unserved_shard_incidents(findings)
-    # A group that has left may be stopped for good.
-    needed = [group for group in groups if not group.gid or known is None or group.gid in known.records.groups]
+    periods = {group: list(_needed_periods(group, known)) for group in groups}
+    needed = [group for group in groups if any(until_ms == inf for _, until_ms in periods[group])]
     end_ms = max((run.alive_ms for group in needed for run in group.runs), default=0)
     state = cluster_state(needed)
     stops = cluster_shutdowns(needed)
     for group in groups:
         if group.voters:
-            found += find_outages(group, stops, end_ms if group in needed else 0, state if group in needed else "down")
+            found += find_outages(group, periods[group], stops, end_ms, state)
             found += _disk_full_incidents(group)
             found += _isolated_leader_incidents(group, findings)
     found += correlated_crashes(groups)
     return rank_incidents(found)
+
+
+def _needed_periods(group: GroupJournals, known: CommittedConfig | None) -> Iterator[tuple[float, float]]:
+    """Yield (since, until) for each period in which the group owned a shard, or one was moving to or from it. The
+    controllers are always needed, and so is a group while the configuration is unknown."""
+    if not group.gid or known is None:
+        yield 0, inf
+        return
+    records = known.records
+    since_ms: float | None = 0
+    # The oldest change has no predecessor here, so a group that it does not mention may have left long before it.
+    last_entry_ms = max((log.facts.last_ms for log in group.logs), default=0)
+    for at, change in enumerate(change for change in known.times if change.num <= records.posted):
+        if since_ms is None and group.gid in change.owners | change.targets:
+            since_ms = change.begun_ms
+        if since_ms is not None and change.num <= records.current and group.gid not in change.owners:
+            yield since_ms, change.in_force_ms if at else min(change.in_force_ms, last_entry_ms)
+            since_ms = None
+    if since_ms is not None:
+        # Without a history, the last entry is the only sign of when a group has left.
+        has_left = not known.times and group.gid not in {*records.groups, *records.targets}
+        yield since_ms, last_entry_ms if has_left else inf
 
 
 def _capitalize_first(text: str) -> str:

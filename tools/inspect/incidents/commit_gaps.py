@@ -20,7 +20,7 @@ from shardkv.places import peer_name
 from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD_LINE, PAUSED_LINE_PREFIX, ElectionCause
 from shardkv.tools.inspect.checks.replica_group import PeerLog
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, ends_leaderless, known_time_or_none
-from shardkv.tools.inspect.text.formatting import format_time
+from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS
 
@@ -31,11 +31,12 @@ FIRST_COMMIT_ALLOWANCE_MS = 500
 
 
 class _OutageStart(NamedTuple):
-    """A time from which a leader committed nothing, and how that is known."""
+    """A time from which a leader committed nothing, and how that is known. `cause` is set for a pause."""
 
     time_ms: float
     evidence: str = ""
     doubt: str = ""
+    cause: str = ""
 
 
 class CommitGap(NamedTuple):
@@ -51,6 +52,20 @@ class CommitGap(NamedTuple):
     """The peer that led before the gap."""
     last_seen_ms: float = inf
     """When that leader was last known to run, if it crashed while it led, or its journal is missing."""
+
+    def while_needed(self, since_ms: float, until_ms: float) -> CommitGap | None:
+        """Return the part of this gap in a period in which the group was needed, or None."""
+        if self.earliest_ms >= until_ms or (self.end and self.until_ms <= since_ms):
+            return None
+        gap = self._replace(earliest_ms=max(self.earliest_ms, since_ms), last_seen_ms=max(self.last_seen_ms, since_ms))
+        if self.onset.time_ms < since_ms:
+            evidence = f"{self.onset.evidence}, and a shard began to move to it at {format_time(int(since_ms))}"
+            gap = gap._replace(onset=self.onset._replace(time_ms=since_ms, evidence=evidence))
+        if until_ms < (self.until_ms if self.end else inf):
+            end = f"it had no shard from {format_time(int(until_ms))} on"
+            # A crash may have come after that time, so only a proven part counts.
+            gap = gap._replace(until_ms=min(self.until_ms, until_ms), latest_ms=until_ms, end=end, last_seen_ms=inf)
+        return gap
 
 
 def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
@@ -72,7 +87,9 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
         )
         for paused_ms, resumed_ms in _journaled_process_pauses(term):
             pause = _OutageStart(
-                paused_ms, f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}"
+                paused_ms,
+                f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}",
+                cause=f"its leader was paused for {format_duration(resumed_ms - paused_ms)}",
             )
             if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_ALLOWANCE_MS:
                 onset = min(onset, pause)

@@ -44,17 +44,21 @@ def cluster_state(groups: Iterable[GroupJournals]) -> ClusterRunState:
 
 
 def find_outages(
-    group: GroupJournals, shutdowns: Sequence[tuple[float, float]], end_ms: int, state: ClusterRunState
+    group: GroupJournals,
+    needed: Sequence[tuple[float, float]],
+    shutdowns: Sequence[tuple[float, float]],
+    end_ms: int,
+    state: ClusterRunState,
 ) -> Iterator[Incident]:
     """Yield the long outages outside of the cluster's `shutdowns`, and one that still lasts, however short it is.
 
-    `end_ms` is the last time at which the group was needed. For a group that has left, it is 0, and `state` is "down".
+    Only the periods in which the group was `needed` count. `end_ms` is the cluster's last sign of life.
     """
     last_runs = [group.runs_of[log.label][-1] for log in group.voters]
     # The group may have elected a leader while the other groups were being read.
     if sum(not run.is_up for run in last_runs) < group.blocking_voters:
         end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
-    for gap in commit_gaps(group, end_ms):
+    for gap in filter(None, (gap.while_needed(*period) for gap in commit_gaps(group, end_ms) for period in needed)):
         pending = _shutdowns_that_may_explain_gap(group, gap, shutdowns)
         proven = list(_gap_spans_outside_shutdowns(pending, gap))
         if not gap.end and state != "down" and _ends_without_working_leader(group, gap, last_runs):
@@ -65,9 +69,7 @@ def find_outages(
             yield _ongoing_outage(group, gap, last_runs, state, restart_ms)
             continue
         yield from (_proven_outage(group, gap, *span) for span in proven)
-        # A group that has left was still needed only if it took entries afterwards.
-        was_needed = end_ms or any(log.facts.last_ms > gap.until_ms for log in group.logs)
-        if was_needed and all(since_ms != gap.onset.time_ms for since_ms, _ in proven):
+        if all(since_ms != gap.onset.time_ms for since_ms, _ in proven):
             yield from _unproven_outage(group, gap, pending)
 
 
@@ -207,14 +209,16 @@ def _describe_down_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
     return " ".join([*sentences, f"No leader had a majority, so {impact}."])
 
 
-def _describe_cause(group: GroupJournals, down: Sequence[PeerRun], earlier: Sequence[PeerRun] = ()) -> str:
-    """Return the text for an outage's cause, from how the runs `down` ended. The `earlier` runs contributed too, but
-    their peers may be back, so they do not count as missing voters."""
+def _describe_cause(group: GroupJournals, pause: str, down: Sequence[PeerRun], earlier: Sequence[PeerRun] = ()) -> str:
+    """Return the text for an outage's cause, from the `pause` that began it, if any, and how the runs `down` ended. The
+    `earlier` runs contributed too, but their peers may be back, so they do not count as missing voters."""
     ended = list(dict.fromkeys([*down, *earlier]))
     causes = [crash_cause(ended)]
     if stopped := _disk_names(run for run in ended if run.has_stopped):
         causes.append(f"{join_words(stopped)} got stopped")
-    if _count_peers(down) < group.blocking_voters:
+    if pause:  # only a leader records its pauses
+        causes.append(f"{pause}, and no other peer took over")
+    elif _count_peers(down) < group.blocking_voters:
         # These look alike on a disk. So do a peer whose disk was not read, and one that died without being missed.
         who = "other peers" if down else "peers"
         causes.append(f"{who} did not answer, and no disk says why: they may have been paused, cut off or down")
@@ -257,7 +261,7 @@ def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms
         advice=_advice_for_ended_outage(down) if gap.end else _ONGOING_OUTAGE_ADVICE,
         doubt=gap.onset.doubt,
         evidence=(gap.onset.evidence, end),
-        cause=_describe_cause(group, down),
+        cause=_describe_cause(group, gap.onset.cause if since_ms == gap.onset.time_ms else "", down),
     )
 
 
@@ -286,7 +290,7 @@ def _unproven_outage(
         advice=_advice_for_ended_outage(down),
         doubt="A crash writes nothing, so the group may have run for most of that time, with nothing to write.",
         evidence=(f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}", gap.end),
-        cause=_describe_cause(group, down),
+        cause=_describe_cause(group, "", down),
     )
     if stop_ms < gap.until_ms:
         lasted = format_duration(int(stop_ms) - began_ms)
@@ -309,7 +313,7 @@ def _ongoing_outage(
     evidence = gap.onset.evidence
     exact_ends = sorted(run.alive_ms for run in down if run.is_end_exact)
     if len(exact_ends) >= group.blocking_voters and exact_ends[group.blocking_voters - 1] < since_ms:
-        since_ms = exact_ends[group.blocking_voters - 1]
+        since_ms = max(exact_ends[group.blocking_voters - 1], gap.earliest_ms)
         evidence = f"too many voters had ended by {format_time(since_ms)}"
     if since_ms < restart_ms:
         since_ms = restart_ms
@@ -332,6 +336,6 @@ def _ongoing_outage(
         earliest_ms=known_time_or_none(min(max(gap.earliest_ms, served_ms), since_ms)),
         ongoing=True,
         evidence=(evidence,) if since_ms < inf else (),
-        cause=_describe_cause(group, down, earlier),
+        cause=_describe_cause(group, gap.onset.cause if since_ms == gap.onset.time_ms else "", down, earlier),
         advice=_ONGOING_OUTAGE_ADVICE if state == "running" else "",
     )

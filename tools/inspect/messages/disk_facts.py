@@ -90,6 +90,17 @@ class ControllerRecords(NamedTuple):
     recoveries: tuple[UnfinishedRecoveryRequest, ...] = ()
 
 
+class ChangeTimes(NamedTuple):
+    """When the change `num` was begun and came into force, or 0. `owners` are the groups that it left with a shard, and
+    `targets` those that it meant to. The controllers keep the targets only of their last change."""
+
+    num: int
+    begun_ms: int
+    in_force_ms: int
+    owners: frozenset[int]
+    targets: frozenset[int]
+
+
 @dataclass(frozen=True)
 class DiskFacts:
     """A summary of one disk, with what is needed to compare it with the other disks of its group and cluster. A kvsrv
@@ -124,6 +135,8 @@ class DiskFacts:
     moves: Mapping[int, tuple[int, bool]] = field(default_factory=dict)
     stages: tuple[ControllerRecords, ...] | None = None
     changes: tuple[tuple[int, int, int, int], ...] = ()
+    change_times: tuple[ChangeTimes, ...] = ()
+    """A controller's most recent changes, in order. Empty in the answer of an older peer."""
     epoch: int = 0
     level: int = 0
     """The group's feature level at the commit index, or 0 if it is unknown."""
