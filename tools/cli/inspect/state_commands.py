@@ -367,10 +367,10 @@ def _session_line(row: Row) -> str:
     if "at" in row:
         return state_heading(row)
     if "shown" in row:
-        return f"{row['shown']} sessions" + (", and more: --limit" if row["more"] else "")
+        return pluralize(row["shown"], "session") + (", and more: --limit" if row["more"] else "")
     if "client" not in row:
         head = f"shard {row['shard']} ({row['state']}, num {row['num']})"
-        return f"{head}: tick {row['tick']}, horizon {row['horizon']}, {row['sessions']} sessions"
+        return f"{head}: tick {row['tick']}, horizon {row['horizon']}, {pluralize(row['sessions'], 'session')}"
     replies = ", ".join(f"#{reply['seq']} {_reply_text(reply)}" for reply in row["replies"])
     return (
         f"  {row['client']}: last tick {row['last_tick']}, acked below {row['acked_below']}, "
