@@ -140,7 +140,7 @@ def rounded(figure: str) -> str:
 
 
 def headlines(page: str) -> str:
-    """Return the README's figures, rounded from the tables `python` and `recovery` of this page."""
+    """Return the README's figures, rounded from the tables `python`, `servers` and `recovery` of this page."""
     python, pauses = block("python", page), block("recovery", page)
     rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in as_printed(python).splitlines()]
     rates = {(source, call): (ours, theirs) for source, call, ours, beside, theirs, _, _ in rows if beside == "etcd"}
@@ -155,10 +155,15 @@ def headlines(page: str) -> str:
     versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
     cores = " and ".join(dict.fromkeys(re.findall(r"(\d+) cores", python + pauses)))
     (pause,) = re.findall(r"\| is killed \| median (\d+) ms", pauses)
+    servers = block("servers", page)
+    ((ours, theirs, ratio),) = re.findall(r"\| put \| 64 \| (\S+) \| \S+ \| \S+ \| (\S+) \|.* (\S+) \|", servers)
+    (version,) = re.findall(r"Version (\d+\.\d+\.\d+)", servers)
     return (
         f"[Measured]({PERFORMANCE}) with version {versions} on {cores} cores, with three peers and every write synced:\n\n"
         f"{table}\n\n"
         "etcd was called through the Python library aetcd, which is its bottleneck here.\n"
+        f"With its own Go client, etcd makes {rounded(theirs)} puts a second from 64 clients.\n"
+        f"In that run, shardkv {version} with a lean load generator makes {rounded(ours)}, or {ratio} times as many.\n"
         f"When shardkv's leader is killed, writes pause for about {rounded(pause)} ms."
     )
 
