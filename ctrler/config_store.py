@@ -283,7 +283,8 @@ class ConfigStore(Protocol):
         """Return the value and version of `key`. Raises `NoKey`, or `Unavailable` if the store cannot answer.
 
         With `newest=False`, no majority need confirm the read. It is then cheaper and may be stale, but it is never
-        older than the previous read through this object.
+        older than the previous read through this object. A change may rely on such reads, because every write is a
+        compare-and-swap, and groups reject old configuration numbers.
         """
         ...
 

@@ -31,7 +31,8 @@ MAX_EARLY_RESULT_BYTES = 32 << 10
 """The largest value that an early read keeps as its result. A larger one is read again when it can be sent."""
 
 MAX_READS_PER_TURN = 32
-"""The maximum number of reads that one turn of the node executes early, and that it answers from each queue."""
+"""The maximum number of reads that one turn of the node executes early, and that it answers from each queue. If
+all were answered at once, the leader would be idle while the clients work, and they while it works."""
 
 READ_TIME_PER_TURN_S = 0.004
 """The time after which a turn of the node answers no further small read. Long and early reads do not count toward

@@ -75,7 +75,8 @@ SnapshotId = tuple[int, LogId]
 
 
 CHUNK_BYTES = 256 << 10
-"""A chunk ends when its rows have this many bytes."""
+"""A chunk ends when its rows have this many bytes. It does not grow on fast links: if a chunk's number could stand for
+different rows, a delayed duplicate could leave a gap."""
 
 
 class SnapshotReader:

@@ -490,7 +490,8 @@ NO_EFFECTS = Effects()
 
 
 MAX_ELECTION_BACKOFF_FACTOR = 16
-"""The range of election timeouts grows at most by this factor."""
+"""The range of election timeouts grows at most by this factor. It grows because, if a commit outlasts the timeout,
+each election would start before the last one can finish."""
 
 STATELESS_ELECTION_DELAY_FACTOR = 8
 """A peer without a state waits this many times longer before it campaigns, because others can serve clients."""

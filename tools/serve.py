@@ -67,7 +67,8 @@ if TYPE_CHECKING:
 # --- memory ----------------------------------------------------------------------------------------------------------
 
 MALLOC_TRIM_THRESHOLD_BYTES = 64 << 20
-"""How much freed memory malloc may keep instead of returning it to the system."""
+"""How much freed memory malloc may keep instead of returning it to the system. A shard move keeps reallocating large
+buffers, and getting them from the kernel each time is slow."""
 MALLOC_MMAP_THRESHOLD_BYTES = 8 << 20
 """The block size up to which malloc reuses heap memory instead of calling mmap. The largest message is smaller."""
 
