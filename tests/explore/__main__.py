@@ -1,8 +1,8 @@
 """Search all sequences of steps of a small group of real Raft cores, within bounds.
 
 Exits with 0 if the bounds are exhausted without a finding, with 1 after a finding, with 2 if the search cannot do what
-was asked, and with 3 if a limit on time or memory stops it first. docs/internals/raft-search.md explains the steps and
-the checks.
+was asked, and with 3 if a limit on time or memory stops it first. tests/explore/__init__.py explains the steps and the
+checks.
 """
 
 # ruff: noqa: T201

@@ -1,4 +1,18 @@
-"""Which rescued copies a start puts back, which it refuses, and what a crash in between leaves."""
+"""Which rescued copies a start puts back, which it refuses, and what a crash in between leaves.
+
+Attempts to break the argument of docs/internals/rescue.md, and what happens:
+
+* An archive brings an old `rescued-*` folder back, with its marker. Unpacked files have new change times, even if they
+  get the old inode numbers. The start refuses. Beside a fresh copy it makes two copies, which is refused too.
+* The disk is full. The peer stays alive until the copy fits. Without space for the marker, the copy needs an operator.
+  Putting back writes no data. If a rename fails, the start ends as after a crash.
+* 0.9.0 runs in between. It ignores the marker, but does not start while the copy is there. If the copy was put back by
+  hand, none is left. If it was moved away and later back, its folder has another change time. If only half of it was
+  used, that half has an `owner.lock`.
+* Two starts come at once. One gets the directory's lock. The other exits before it looks at the copy.
+* The peer was replaced meanwhile. `peer replace` sets the copy and the marker aside. If the new disk is on another
+  machine, the group rejects the copy's incarnation, as with any old disk.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Known bugs in older releases of libraries are found again, by the seeds that docs/internals/crash-tests.md names;
-the releases of today pass. The old ones come from the package registry."""
+"""Known bugs in older releases of libraries are found again, and the releases of today pass. The old ones come from
+the package registry."""
 
 from __future__ import annotations
 
@@ -19,13 +19,12 @@ BUGS = {
     "test_a_server_outlives_its_clients": "hypercorn==0.15.0 wsproto==1.2.0 h11==0.14.0",
     "test_sending_while_the_other_side_closes": "trio-websocket==0.10.0 wsproto==1.2.0 h11==0.14.0 exceptiongroup==1.2.2",
 }
-PAGE = (CHECKOUT / "docs/internals/crash-tests.md").read_text(encoding="utf-8")
-
-
-def named_seeds(test: str) -> list[int]:
-    """The seeds that find the bug, as the page says."""
-    (named,) = re.findall(rf"`{re.escape(BUGS[test].split()[0].replace('==', ' '))}` .* \| (.*) \|", PAGE)
-    return [int(seed) for seed in re.findall(r"\d+", named)]
+SEEDS = {
+    "test_requests_after_cancelled_ones": (1, 2, 3),  # all requests after cancelled ones fail with `PoolTimeout`
+    "test_a_server_outlives_its_clients": (1, 2, 3),  # the server ends if a client closes its WebSocket during a send
+    "test_sending_while_the_other_side_closes": (1, 12),  # `send_message` raises `LocalProtocolError`
+}
+"""Seeds that find each bug."""
 
 
 def failing_seeds(test: str, count: int, libraries: Path | None = None) -> list[int]:
@@ -47,7 +46,7 @@ def failing_seeds(test: str, count: int, libraries: Path | None = None) -> list[
 def test_an_old_bug_is_found(test: str, tmp_path: Path) -> None:
     options = ("--disable-pip-version-check", "--no-input", "--quiet", "--no-deps", "--target", str(tmp_path))
     subprocess.run([*pip(), "install", *options, *BUGS[test].split()], check=True, capture_output=True)
-    named = named_seeds(test)
+    named = SEEDS[test]
     assert set(named) <= set(failing_seeds(test, max(named), tmp_path))
 
 
@@ -56,4 +55,4 @@ def test_an_old_bug_is_found(test: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("seeds", [3, pytest.param(20, marks=CAMPAIGN)])
 def test_the_release_of_today_passes(test: str, seeds: int) -> None:
     """The sample also has each seed that finds the old bug."""
-    assert failing_seeds(test, max(seeds, *named_seeds(test))) == []
+    assert failing_seeds(test, max(seeds, *SEEDS[test])) == []
