@@ -173,8 +173,8 @@ def _calls_table(
             details=list(_call_details(one)),
         )
         rows.append((call.begin_ms, made))
-    source = record.failure.source or record.failure.raised_at
-    failure = row(record.raised_ms, source, "the test fails", shortened(record.failure.headline(), MAX_FAILURE_CHARS))
+    error = shortened(record.failure.headline(), MAX_FAILURE_CHARS)
+    failure = row(record.raised_ms, record.failure.source, "the test fails", error)
     rows.append((record.raised_ms + TIME_SLACK_MS, failure._replace(bad=True)))
     return Grid(
         CALLS_TAB,

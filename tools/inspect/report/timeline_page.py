@@ -190,11 +190,11 @@ def _fault_spans(record: ScenarioRecord, peer: str, axis: Axis) -> Iterator[Span
     """Yield a span for each period in which the test isolated or paused `peer`. The peer's own journal may not show
     these."""
     for step in record.steps:
-        if step.until_ms and step.text in (f"isolate {peer}", f"pause {peer}"):
+        if step.until_ms and step.call in ("isolate", "pause") and peer in step.peers:
             # A fault that the cleanup has ended is drawn up to the error.
             until_ms = min(step.until_ms, record.raised_ms)
             since, until = ((time_ms - axis.zero_ms) / 1000 for time_ms in (step.time_ms, until_ms))
-            if step.text.startswith("pause"):
+            if step.call == "pause":
                 yield Span("frozen", since, until, "is paused by the test", "paused")
             else:
                 yield Span("down", since, until, "is isolated by the test")
