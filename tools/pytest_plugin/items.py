@@ -53,7 +53,7 @@ class PageSubject(NamedTuple):
 
     seed: int
     cluster: Callable[[], tuple[Path, ScenarioRecord, Sized] | None] = lambda: None
-    """A function that returns the directory of the disks, the scenario record and the fault log's lines, or None if no
+    """A function that returns the directory of the disks, the scenario record and the fault log's steps, or None if no
     cluster was started."""
     interrupted_at: Callable[[], list[tuple[FrameType, int]]] = list
     """A function that returns the frames in which the test was waiting when an error elsewhere ended it."""

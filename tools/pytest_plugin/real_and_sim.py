@@ -171,7 +171,7 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
             if further:
                 patch.setattr(factory, "_before_start", ClusterStartWatcher(item, further, patch).before_start)
             patch_pytest_trio(patch, list(further.values()))
-            watch_pytest_trio_failures(patch, partial(mark_step_count_on_error, factory._faults.lines))
+            watch_pytest_trio_failures(patch, partial(mark_step_count_on_error, factory._faults.steps))
             patch.setattr(
                 warnings, "showwarning", partial(_record_missing_await, factory._faults.missed, warnings.showwarning)
             )

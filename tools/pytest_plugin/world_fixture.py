@@ -409,5 +409,8 @@ async def _run_with_fixtures(world: World, test: Callable[..., Any], arguments: 
         return made[later]
 
     async with AsyncExitStack() as stack:
-        await test(**{name: await value(argument) for name, argument in arguments.items()})
+        try:
+            await test(**{name: await value(argument) for name, argument in arguments.items()})
+        finally:
+            world._mark_errors()  # the fixtures' teardown may take long
         await world._let_hosts_react()  # before the fixtures take down what the hosts use

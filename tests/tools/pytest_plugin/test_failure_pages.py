@@ -57,7 +57,7 @@ async def test_lost(shardkv_both):
 
 async def test_bug(shardkv_both, monkeypatch):
     async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
-        monkeypatch.setattr(GroupMachine, "apply", lambda *_: {}["price"])
+        monkeypatch.setattr(GroupMachine, "apply", lambda *_: {}["price"])  # the bug
         await kv.put("key", b"")  # waits for the bug
 
 async def test_churn(shardkv_both, monkeypatch):
@@ -81,7 +81,7 @@ async def test_swept(shardkv_both):
         cluster.sweep_from_here()
         await kv.put("key", b"")
         await cluster.settle()
-        assert not any("the sweep" in line for line in cluster._faults.lines)
+        assert not any(step.call == "sweep" for step in cluster._faults.steps)
 """
 
 
@@ -157,7 +157,7 @@ def check_failed_checks(reports):
     assert "In force: slow_disk server-1-0" in lost.words  # although it was healed before the error
     bug = read_page(reports["test_bug"]).words
     assert "server-1-0 dies of a bug: KeyError: 'price'" in bug
-    assert f"KeyError at {line_of(CLUSTERS, 'waits for the bug')}" in bug
+    assert f"KeyError at {line_of(CLUSTERS, 'the bug')}" in bug and line_of(CLUSTERS, "waits for the bug") in bug
     churn = read_page(reports["test_churn"])
     number, episode = re.search(r"failed in episode (\d+) of \d+: (.*)\.", reports["test_churn"]).groups()
     assert f"In the churn's episode {number}, {episode}." in churn.words
