@@ -321,7 +321,8 @@ class Overlay:
         self._old_room = MAX_OLD_VALUES_BYTES
 
         def job(txn: WriteTxn) -> None:
-            # Sorted here, because the other thread may be sorting the layer at the same time.
+            # Sorted here, because the other thread may be sorting the layer at the same time. In key order, LMDB leaves
+            # one place free in each page. Writing every n-th row last would save pages only for ascending keys.
             for table, layer in frozen.items():
                 writes = layer.writes
                 rows: list[tuple[bytes, bytes]] = []

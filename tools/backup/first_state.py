@@ -5,7 +5,8 @@ that begins after it. So a new member, or a peer that has lost its state, gets a
 lacks the keys.
 
 **The rule**: all peers of a group get copies of one state. A state that was written separately would have other
-timestamps, and so another hash.
+timestamps, and so another hash. It cannot be written while the backup is read: a row's key in the database includes
+the number of the first configuration, which depends on the counts of all shards.
 """
 
 from __future__ import annotations
