@@ -78,16 +78,6 @@ def recovery(printed: str) -> str:
     return markdown(("the leader", "the longest pause of a client that puts all the time"), rows, words=2)
 
 
-def controllers(printed: str) -> str:
-    rows: dict[str, dict[str, str]] = {}
-    for one in results(printed):
-        store = "one `kvsrv`" if one["store"] == "kvsrv" else f"a `kvraft` of {one['peers']}"
-        seconds = one["figures"]["seconds"]["rounds"] if one["case"] else None
-        rows.setdefault(store, {})[one["down"]] = f"{min(seconds):.2f} to {max(seconds):.2f}" if seconds else ""
-    heads = ("the configuration is on", "nobody is killed", "a follower is killed")
-    return markdown(heads, ((store, found["nobody"], found["follower"]) for store, found in rows.items()))
-
-
 class Table(NamedTuple):
     command: str
     text: Callable[[str], str] = as_printed
@@ -104,11 +94,6 @@ TABLES = {
         "shardkv bench kv --against etcd --operations put,get --clients 1,64,512 --rounds 3 --seconds 1 --json", servers
     ),
     "recovery": Table("shardkv bench recovery --parts fail-over --trials 12 --json", recovery),
-    "restart": Table(f"{MEASURE}restart"),
-    "questions": Table(f"{MEASURE}questions 200000"),
-    "controllers": Table(
-        "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
-    ),
     "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
     "failure": Table(f"{MEASURE}failure_picture", page=None),

@@ -62,11 +62,11 @@ def test_a_table_is_written_with_its_headline_and_one_that_fails_stays(pages):
     before = (pages / PERFORMANCE).read_text()
     killed = report({"way": "kill", "figures": medians(p50_ms=777, max_ms=888)})
     tables = {
-        "restart": Table(printing("| a |\n|---|\n| 1 |", code=1)),
+        "python": Table(printing("| a |\n|---|\n| 1 |", code=1)),
         "bulk": Table(printing("no table")),
         "recovery": Table(printing(killed), figures.recovery),
     }
-    assert renew_all(tables, pages) == ["restart", "bulk"]
+    assert renew_all(tables, pages) == ["python", "bulk"]
     after = (pages / PERFORMANCE).read_text()
     written = block("recovery", after)
     assert tables["recovery"].command in written and figures.version() in written
@@ -89,13 +89,6 @@ def test_each_load_of_the_servers_stands_beside_the_same_of_etcd():
     ]
     with pytest.raises(figures.BenchError, match="its Go client"):
         figures.servers(report(found[0], result("etcd", 1, 200, "JSON gateway, wrk")))
-
-
-def test_a_single_controller_has_no_follower_to_kill():
-    one = {"store": "kvsrv", "peers": 1}
-    nobody = {**one, "down": "nobody", "case": True, "figures": medians(seconds=0.3)}
-    printed = report(nobody, {**one, "down": "follower", "case": False, "figures": {}})
-    assert figures.controllers(printed).splitlines()[2:] == ["| one `kvsrv` | 0.30 to 0.60 |  |"]
 
 
 def test_an_unknown_table_is_refused_before_anything_is_measured(capsys):
