@@ -183,6 +183,7 @@ build/api/api.md: setup
 	@rm -rf build/api
 	$(SPHINX) -b markdown docs/api build/api
 
+# The pages are committed, because code hosts do not run Sphinx.
 api: build/api/api.md ## Regenerate docs/reference/api*.md from the docstrings
 	cp build/api/api*.md docs/reference
 

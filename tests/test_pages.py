@@ -91,17 +91,8 @@ NOT_RUN = {
         "make figures",
         "make compare",
     ),
-    "minutes; `make simulate` runs `--few`, the page's first hunt is short": (
-        "python -m tests.mutants --table",
-        "python -m tests.mutants --few",
-        "python -m tests.mutants --no-invariants",
-        "python -m tests.mutants --scenarios",
-    ),
     "needs strace; tests/powercut recovers fewer states": (
-        "python -m tests.powercut store",
-        "python -m tests.powercut folder",
-        "python -m tests.powercut shared",
-        "python -m tests.powercut peer",
+        "python -m tests.powercut store folder shared peer",
         "python -m tests.powercut --plant commits-without-sync",
     ),
     "all the scenarios: `make scenarios`": ("python -m tests.scenarios",),
@@ -122,7 +113,6 @@ NOT_RUN = {
 
 SHORTER = {
     "pytest test_leave.py": "pytest test_leave.py -k '[sim'",
-    "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
     "--faults kill --minutes 0.1": "--faults kill-one --cycles 3",
     "--seeds 300 ": "--seeds 1 --first 264 ",  # a small world

@@ -45,7 +45,8 @@ COMPILED_MODULES = (
     "machine/watches.py",
     "peer/server.py",
 )
-"""The modules, as paths in the package `shardkv`."""
+"""The modules, as paths in the package `shardkv`. Compiling the Raft core, the node and the network does not speed up
+puts, and takes much longer; tests also patch many of their functions. Nor does the simulator gain from it."""
 
 PACKAGE_DIR = Path(__file__).resolve().parents[1]
 
@@ -61,7 +62,8 @@ def files_covered_by_digest() -> list[Path]:
 
 
 def source_digest() -> str:
-    """Return a hash of the names and contents of the files in `files_covered_by_digest`."""
+    """Return a hash of the names and contents of the files in `files_covered_by_digest`. Timestamps would not do,
+    because pip and git write files in any order."""
     digest = blake2b(digest_size=8)
     for path in files_covered_by_digest():
         digest.update(path.name.encode() + path.read_bytes())

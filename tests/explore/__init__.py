@@ -1,4 +1,4 @@
-"""An exhaustive search of small groups of real Raft cores. docs/internals/raft-search.md says what it leaves out.
+"""An exhaustive search of small groups of real Raft cores. docs/internals/raft-search.md says how to run it.
 
 **The steps.** A *step* is a whole exchange or event, such as an election, not a single message. The search starts with
 a group of three voters, in which peer 0 leads and all have the same log. Crashes and partitions need no steps of their
@@ -55,6 +55,39 @@ to date, and serve a write and a read.
 
 A peer with a damaged log entry must still be able to start, and to wait for a leader to heal it. It may refuse only if
 it is the sole voter or one of two, according to the committed membership or to its own log.
+
+**When nothing is owed.** These limits of Raft remain:
+
+* A change is undecided, and the set is a majority of only the old members. For example, a leader appends a replacement,
+  and then only it and the old disk run. A peer uses a membership as soon as it is in its log, and cannot know whether
+  the change was committed elsewhere. The group goes on when more voters run. `--demand undecided` shows the case.
+* Too many voters are recovering: one of two, or two of three. A recovering peer may have acknowledged entries that it
+  has lost, so it neither votes nor counts, and only a leader can heal it. The way out needs an operator.
+  `--demand damaged` shows the case for a group of two.
+* The majority needs a new disk that has not caught up yet. Until it has caught up, a new disk is treated like a
+  recovering peer: it neither votes nor counts.
+* A peer of the set runs 0.8.0. After a failed replacement, it may shut out the only leader. Only safety is checked for
+  such peers.
+
+**What is not modelled.**
+
+* **Time.** The clock stands still, and a timer expires only as a step. So there are no leases, no refusal of votes
+  shortly after a heartbeat or a restart, no fast failover, no idle groups, no group clock, and no hand-over because of
+  a slow disk.
+* **Fine interleavings.** During a talk between two peers, a message to a third peer is lost, and arrives only if it is
+  sent again. At most one message is delayed, none is duplicated, and the messages of one talk keep their order. A
+  delayed message is always treated as sent before every read that is waiting, so it cannot confirm such a read.
+* **The node and the service.** The search has a short stand-in for `raftlog/node.py`. It applies entries at once, sends
+  a snapshot as one chunk, and has no state machine, sessions or connections. A member is removed without asking which
+  voters run.
+* **Other damage.** The hard state, the log's base and `state/` are never damaged or lost, no disk is full, and no disk
+  is an old copy.
+* **Rules that read an erased field.** After each step, `Node.rest` (peer.py) resets times, counters and some other
+  fields, so that states repeat. A rule that depends on their earlier values, or on a dictionary's order of insertion,
+  is not searched.
+* **The success of a hand-over or of an operator's change.** Both must be safe and leave the group available, but may
+  fail.
+* **Forming** a new group, and a second group with the same name.
 
 **After a change of the core.** The search includes a new field of the core by itself. If the field holds a float, list
 it in frozen.py. A new counter may make the search endless: cap it in `Node.rest`, above every value that a rule
