@@ -6,5 +6,5 @@ commit_gaps       finds the times in which a group could commit nothing
 outages           describes the long ones, with their peers and causes
 correlated_stops  finds orderly shutdowns, and peers that crashed together
 crash_causes      describes why peers' processes have ended
-unusual_writes    finds unusual deletes and loads in the entries
+unusual_writes    lists the runs of deletes and loads that destroyed many keys
 """

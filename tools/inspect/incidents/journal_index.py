@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -101,6 +102,19 @@ class GroupJournals:
                 numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER_LINE)
             ):
                 term.answers[peer] = numbers[1]
+
+    def latest_runs(self, time_ms: float) -> list[PeerRun]:
+        """Return each disk's latest run at a time."""
+        begun = (runs for runs in self.runs_of.values() if runs[0].started_ms <= time_ms)
+        return [runs[bisect_right(runs, time_ms, key=lambda run: run.restart_ms)] for runs in begun]
+
+    def next_start_ms(self, run: PeerRun) -> float:
+        """Return when the peer of `run` next started, on this disk or a later one, or infinity."""
+        disk = run.disk
+        if run.restart_ms < inf or disk.name in self.group.labels:
+            return run.restart_ms
+        later = (one for one in self.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation)
+        return min((one.started_ms for one in later), default=inf)
 
     def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:
         """Return the logs whose journals begin in this term, or earlier."""

@@ -8,7 +8,6 @@ upper bound, which reaches back to the last time that they were known to be aliv
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 from math import inf
 from typing import Literal
 
@@ -59,29 +58,24 @@ def find_outages(
     if sum(not run.is_up for run in last_runs) < group.blocking_voters:
         end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
     for gap in filter(None, (gap.while_needed(*period) for gap in commit_gaps(group, end_ms) for period in needed)):
-        pending = _shutdowns_that_may_explain_gap(group, gap, shutdowns)
-        proven = list(_gap_spans_outside_shutdowns(pending, gap))
-        if not gap.end and state != "down" and _ends_without_working_leader(group, gap, last_runs):
-            # A shutdown divides the outage, and only the part after it still lasts.
-            restarts = (start_ms - MAX_LEADER_LOSS_DETECTION_MS for _, start_ms in pending if start_ms < inf)
-            restart_ms = max(restarts, default=0)
-            yield from (_proven_outage(group, gap, *span) for span in proven if span[1] <= restart_ms)
+        pending = shutdowns
+        if gap.last_seen_ms < inf:
+            # A shutdown explains nothing if the group had a leader after it that then vanished.
+            started_ms = max((run.started_ms for run in group.runs if run.started_ms <= gap.last_seen_ms), default=0)
+            pending = [(stop_ms, start_ms) for stop_ms, start_ms in shutdowns if stop_ms > started_ms]
+        spans = list(_gap_spans_outside_shutdowns(pending, gap))
+        is_ongoing = not gap.end and state != "down" and _ends_without_working_leader(group, gap, last_runs)
+        # A shutdown divides the outage, and only the part after it still lasts.
+        restart_ms = max((ms - MAX_LEADER_LOSS_DETECTION_MS for _, ms in pending if ms < inf), default=0)
+        for since_ms, until_ms in spans:
+            if not is_ongoing or until_ms <= restart_ms:
+                yield from _past_outage(group, gap, since_ms, until_ms)
+        first_stop_ms = min([gap.until_ms, *(stop_ms for stop_ms, _ in pending)])
+        is_onset_proven = any(since_ms == gap.onset.time_ms for since_ms, _ in spans)
+        if is_ongoing:
             yield _ongoing_outage(group, gap, last_runs, state, restart_ms)
-            continue
-        yield from (_proven_outage(group, gap, *span) for span in proven)
-        if all(since_ms != gap.onset.time_ms for since_ms, _ in proven):
-            yield from _unproven_outage(group, gap, pending)
-
-
-def _shutdowns_that_may_explain_gap(
-    group: GroupJournals, gap: CommitGap, shutdowns: Sequence[tuple[float, float]]
-) -> Sequence[tuple[float, float]]:
-    """Return the `shutdowns` that may explain `gap`. A shutdown is left out if the group had a leader after it that
-    then vanished."""
-    if gap.last_seen_ms == inf:
-        return shutdowns
-    started_ms = max((run.started_ms for run in group.runs if run.started_ms <= gap.last_seen_ms), default=0)
-    return [(stop_ms, start_ms) for stop_ms, start_ms in shutdowns if stop_ms > started_ms]
+        elif gap.end and not is_onset_proven and first_stop_ms - gap.last_seen_ms >= MIN_OUTAGE_MS:
+            yield from _past_outage(group, gap, None, int(first_stop_ms))
 
 
 def _gap_spans_outside_shutdowns(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> Iterator[tuple[int, int]]:
@@ -111,7 +105,7 @@ def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float,
     proven_ms = max(since_ms, gap.onset.time_ms)
     if since_ms <= gap.onset.time_ms:  # otherwise this is the part after a shutdown
         since_ms = min(since_ms, gap.last_seen_ms)
-    ended = [run for run in group.runs if not run.is_up and run.started_ms <= until_ms and since_ms < run.restart_ms]
+    ended = [run for run in group.runs if not run.is_up and run.started_ms <= until_ms]
     # A peer that ran before the outage and in it would have noticed that others were gone.
     has_witness = any(
         run.started_ms < since_ms and (run.is_up or run.alive_ms >= since_ms + MIN_OUTAGE_MS) for run in group.runs
@@ -127,43 +121,30 @@ def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float,
             return False
         return run.unreachable_ms <= until_ms or (not has_witness and run.started_ms <= since_ms)
 
-    down = list(filter(was_down, ended))
-    down = [run for run in down if not _may_have_left_before_outage(group, gap, run, down, since_ms)]
+    down = [run for run in ended if group.next_start_ms(run) > max(since_ms, gap.earliest_ms) and was_down(run)]
     # A peer that restarts in an idle group saves nothing when it finds its leader. So if its next run is down too, the
     # earlier one may have nothing to do with this outage.
     quiet_starts = {(run.disk, run.started_ms) for run in down if not ends_leaderless(run)}
-    return [run for run in down if run.restart_ms > proven_ms or (run.disk, run.restart_ms) not in quiet_starts]
+    down = [run for run in down if run.restart_ms > proven_ms or (run.disk, run.restart_ms) not in quiet_starts]
+    return _without_former_members(group, down, gap.earliest_ms)
 
 
-def _may_have_left_before_outage(
-    group: GroupJournals, gap: CommitGap, run: PeerRun, down: Sequence[PeerRun], since_ms: float
-) -> bool:
-    """Return whether `run` is on a replaced or removed disk, and may have had no part in the outage. Such a run is not
-    blamed for it. `down` are all the runs that had ended."""
-    disk = run.disk
-    if disk.name in group.group.labels:
-        return False
-    if run.restart_ms < inf:  # the disk was still a member when this run ended
-        return run.restart_ms < gap.earliest_ms
-    successors = [one for one in group.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation]
-    if any(one.started_ms <= max(since_ms, gap.earliest_ms) for one in successors):
-        return True
-    if run.alive_ms < gap.earliest_ms:
-        # A dead disk is a member until it is replaced. But a disk between it and its known successor may be lost, so
-        # it is named only if the other disks do not explain the outage. Without a successor it may have been removed.
-        if not successors:
-            return True
-        # Other old disks count only if they are named themselves. A disk that came back or died later is the
-        # likelier member, so it is judged first.
-        in_use = [one for one in down if one.disk.name in group.group.labels]
-        likelier = [one for one in down if one.restart_ms < inf or one.alive_ms > run.alive_ms]
-        named = [one for one in likelier if not _may_have_left_before_outage(group, gap, one, down, since_ms)]
-        return _count_peers([*in_use, *named]) >= group.blocking_voters
-    if successors:
-        return False
-    # No journal has the time of a removal. The peer is left out if others that outlived it explain the outage.
-    gone_ms = min(run.ended_by_ms, run.unreachable_ms)
-    return _count_peers(one for one in down if one.alive_ms > gone_ms) >= group.blocking_voters
+def _without_former_members(group: GroupJournals, down: Sequence[PeerRun], earliest_ms: float) -> list[PeerRun]:
+    """Return `down` without the old disks that may have left the group before an outage that began after
+    `earliest_ms`. No journal has the time of a replacement or a removal."""
+    named = [run for run in down if run.restart_ms < inf or run.disk.name in group.group.labels]
+    # The disk that died later is the likelier member, so it is judged first.
+    for run in sorted((run for run in down if run not in named), key=lambda run: -run.alive_ms):
+        is_recent = run.alive_ms >= earliest_ms
+        if group.next_start_ms(run) < inf:
+            # A dead disk is a member until it is replaced, but a disk between it and its known successor may be lost.
+            is_named = is_recent or _count_peers(named) < group.blocking_voters
+        else:  # a removed peer is left out if others that outlived it explain the outage
+            gone_ms = min(run.ended_by_ms, run.unreachable_ms)
+            is_named = is_recent and _count_peers(one for one in down if one.alive_ms > gone_ms) < group.blocking_voters
+        if is_named:
+            named.append(run)
+    return named
 
 
 def _count_peers(runs: Iterable[PeerRun]) -> int:
@@ -225,79 +206,50 @@ def _describe_cause(group: GroupJournals, pause: str, down: Sequence[PeerRun], e
     return "; ".join(filter(None, causes))
 
 
-def _advice_for_ended_outage(down: Sequence[PeerRun]) -> str:
-    is_explained = bool(down) and all(run.ending != "unknown" for run in down)
-    return "It is over." if is_explained else "It is over. The peers' logs may say why they failed."
-
-
-def _proven_outage(group: GroupJournals, gap: CommitGap, since_ms: int, until_ms: int) -> Incident:
-    """Describe an outage that the journals show, or make probable, from `since_ms` to `until_ms`."""
-    down = _ended_runs_in_outage(group, gap, since_ms, until_ms)
-    lasted = format_duration(until_ms - since_ms)
-    title = f"{_group_was_phrase(group)} {'probably ' * bool(gap.onset.doubt)}down for at least {lasted}"
-    earliest_ms = gap.earliest_ms
+def _past_outage(group: GroupJournals, gap: CommitGap, since_ms: int | None, until_ms: int) -> Iterator[Incident]:
+    """Yield the outage that the journals show, or make probable, from `since_ms` to `until_ms`. Without `since_ms`, yield
+    one with only an upper bound, if the voters crashed while no peer was left to record it."""
+    down = _ended_runs_in_outage(group, gap, since_ms or gap.last_seen_ms, until_ms)
     began_ms = _crashes_began_ms(group, gap, down)
-    end = gap.end
+    earliest_ms, latest_ms = known_time_or_none(gap.earliest_ms), known_time_or_none(gap.latest_ms)
+    _, evidence, doubt, pause = gap.onset
+    ending, end = "", gap.end
     if until_ms < gap.until_ms:
-        title, end = f"{title}, until the cluster was stopped", "the whole cluster was stopped"
+        ending, end = ", until the cluster was stopped", "the whole cluster was stopped"
     elif not gap.end:
-        title, end = f"{title}, with no recovery recorded", "no later election is recorded"
-    # The proof may cover only the end of the outage, after the first peer was back.
-    elif began_ms and since_ms - began_ms >= max(MIN_OUTAGE_MS, (until_ms - since_ms) / 4):
-        earliest_ms = began_ms
-        most = format_duration((known_time_or_none(gap.latest_ms) or until_ms) - began_ms)
-        title = f"{_group_was_phrase(group)} down for up to {most}" if gap.onset.doubt else f"{title}, and up to {most}"
-    return Incident(
+        ending, end = ", with no recovery recorded", "no later election is recorded"
+    longest_ms = (until_ms if ending else latest_ms or until_ms) - (began_ms or 0)
+    if since_ms:
+        lasted = f"{'probably ' * bool(doubt)}down for at least {format_duration(until_ms - since_ms)}"
+        # The proof may cover only the end of the outage, after the first peer was back.
+        if began_ms and not ending and since_ms - began_ms >= max(MIN_OUTAGE_MS, (until_ms - since_ms) / 4):
+            earliest_ms, most = began_ms, format_duration(longest_ms)
+            lasted = f"down for up to {most}" if doubt else f"{lasted}, and up to {most}"
+    elif began_ms:
+        lasted = f"down for up to {format_duration(longest_ms)}"
+        earliest_ms, latest_ms = began_ms, latest_ms or until_ms + MIN_OUTAGE_MS
+        evidence = f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}"
+        doubt = "A crash writes nothing, so the group may have run for most of that time, with nothing to write."
+    else:
+        return
+    is_explained = bool(down) and all(run.ending != "unknown" for run in down)
+    advice = "It is over." if is_explained else "It is over. The peers' logs may say why they failed."
+    yield Incident(
         "outage",
-        title,
+        f"{_group_was_phrase(group)} {lasted}{ending}",
         _describe_down_peers(group, down),
         (group.gid,),
         _disk_names(down),
         since_ms,
-        until_ms,
-        known_time_or_none(earliest_ms),
-        known_time_or_none(gap.latest_ms),
+        until_ms if since_ms else None,
+        earliest_ms,
+        latest_ms,
         ongoing=not gap.end,
-        advice=_advice_for_ended_outage(down) if gap.end else _ONGOING_OUTAGE_ADVICE,
-        doubt=gap.onset.doubt,
-        evidence=(gap.onset.evidence, end),
-        cause=_describe_cause(group, gap.onset.cause if since_ms == gap.onset.time_ms else "", down),
+        advice=advice if gap.end else _ONGOING_OUTAGE_ADVICE,
+        doubt=doubt,
+        evidence=(evidence, end),
+        cause=_describe_cause(group, pause if since_ms == gap.onset.time_ms else "", down),
     )
-
-
-def _unproven_outage(
-    group: GroupJournals, gap: CommitGap, shutdowns: Sequence[tuple[float, float]]
-) -> Iterator[Incident]:
-    """Yield the possible outage of a group whose voters crashed while no peer was left to record it, and later came
-    back. Only an upper bound on its length is known."""
-    stop_ms = min((stop_ms for stop_ms, _ in shutdowns), default=inf)
-    until_ms = min(stop_ms, gap.until_ms)
-    if not gap.end or until_ms - gap.last_seen_ms < MIN_OUTAGE_MS:
-        return
-    down = _ended_runs_in_outage(group, gap, gap.last_seen_ms, until_ms)
-    if (began_ms := _crashes_began_ms(group, gap, down)) is None:
-        return
-    latest_ms = known_time_or_none(gap.latest_ms)
-    lasted = format_duration((latest_ms or int(until_ms)) - began_ms)
-    outage = Incident(
-        "outage",
-        f"{_group_was_phrase(group)} down for up to {lasted}",
-        _describe_down_peers(group, down),
-        (group.gid,),
-        _disk_names(down),
-        earliest_ms=began_ms,
-        latest_ms=latest_ms or int(until_ms) + MIN_OUTAGE_MS,
-        advice=_advice_for_ended_outage(down),
-        doubt="A crash writes nothing, so the group may have run for most of that time, with nothing to write.",
-        evidence=(f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}", gap.end),
-        cause=_describe_cause(group, "", down),
-    )
-    if stop_ms < gap.until_ms:
-        lasted = format_duration(int(stop_ms) - began_ms)
-        outage = replace(
-            outage, title=f"{_group_was_phrase(group)} down for up to {lasted}, until the cluster was stopped"
-        )
-    yield outage
 
 
 def _ongoing_outage(

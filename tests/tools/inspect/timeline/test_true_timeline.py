@@ -280,7 +280,7 @@ def test_the_comparison_finds_invented_and_missed_outages(tmp_path, monkeypatch)
         ),
         (outages, "crash_cause", lambda runs: crash_causes.UNKNOWN_CRASH_CAUSE_TEXT, "the cause is wrong"),
         (outages, "_disk_names", lambda runs: (), "the peers are wrong"),
-        (outages, "_unproven_outage", lambda *args: (), "an outage is missed"),
+        (outages, "_crashes_began_ms", lambda *args: None, "an outage is missed"),
     ):
         with monkeypatch.context() as patch, pytest.raises(AssertionError, match=complaint):
             patch.setattr(module, name, bug)
