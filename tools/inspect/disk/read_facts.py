@@ -342,8 +342,9 @@ def _change_times(history: list[PastConfig], following: bytes | None) -> list[Ro
         rows[config.num] = {"begun_ms": begun_ms, "in_force_ms": in_force_ms, "owners": owners, "targets": owners}
     if following is not None:
         change = unpack_change(following)
-        row = rows.setdefault(change.config.num, {"begun_ms": change.time_ms, "in_force_ms": 0, "owners": []})
-        row["targets"] = sorted(set(change.config.shards))
+        targets = sorted(set(change.config.shards))
+        row = rows.setdefault(change.config.num, {"begun_ms": change.time_ms, "in_force_ms": 0, "owners": targets})
+        row["targets"] = targets
     return [{"num": num, **row} for num, row in rows.items()]
 
 

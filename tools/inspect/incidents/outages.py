@@ -57,7 +57,8 @@ def find_outages(
     # The group may have elected a leader while the other groups were being read.
     if sum(not run.is_up for run in last_runs) < group.blocking_voters:
         end_ms = min(end_ms, max(run.alive_ms for run in group.runs))
-    for gap in filter(None, (gap.while_needed(*period) for gap in commit_gaps(group, end_ms) for period in needed)):
+    parts = (gap.while_needed(*period) for gap in commit_gaps(group, end_ms) for period in needed)
+    for gap in filter(None, parts):
         pending = shutdowns
         if gap.last_seen_ms < inf:
             # A shutdown explains nothing if the group had a leader after it that then vanished.
@@ -266,7 +267,7 @@ def _ongoing_outage(
     exact_ends = sorted(run.alive_ms for run in down if run.is_end_exact)
     if len(exact_ends) >= group.blocking_voters and exact_ends[group.blocking_voters - 1] < since_ms:
         since_ms = max(exact_ends[group.blocking_voters - 1], gap.earliest_ms)
-        evidence = f"too many voters had ended by {format_time(since_ms)}"
+        evidence = f"too many voters had ended by {format_time(int(since_ms))}"
     if since_ms < restart_ms:
         since_ms = restart_ms
         evidence = f"it has had no leader since the cluster was started at {format_time(int(restart_ms))}"

@@ -91,8 +91,8 @@ class ControllerRecords(NamedTuple):
 
 
 class ChangeTimes(NamedTuple):
-    """When the change `num` was begun and came into force, or 0. `owners` are the groups that it left with a shard, and
-    `targets` those that it meant to. The controllers keep the targets only of their last change."""
+    """When the change `num` was begun and came into force, or 0. `owners` are the groups that have a shard after it.
+    `targets` are those that were to have one: they differ if it was cancelled, and is still the last change."""
 
     num: int
     begun_ms: int

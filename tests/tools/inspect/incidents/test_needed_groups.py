@@ -30,12 +30,18 @@ STOPPED = [[*LEADS, STOP], *[[*FOLLOWS, STOP]] * 2]
 
 
 def outages(folder, journals, changes):
-    """Return the outages of group 1, while all peers run that have not stopped. Each of `changes` is (the owner of the only shard, when
-    the change began, when it came into force), in seconds."""
+    """Return the outages of group 1, while all peers run that have not stopped. Each of `changes` is (the owner of the
+    only shard, when the change began, when it came into force), in seconds. The owner can be a pair: the target of a
+    cancelled change, and the group that kept the shard."""
+
+    def config_of(num, owner):
+        return ShardConfig(num, (owner,), {owner: (f"server-{owner}-0",)})
+
     puts = []
     for num, (owner, begun_s, in_force_s) in enumerate(changes, 1):
-        config, begun_ms = ShardConfig(num, (owner,), {owner: (f"server-{owner}-0",)}), NOON_MS + 1000 * begun_s
-        puts.append(Put(NEXT_CHANGE_KEY.encode(), pack_change(Change(config, time_ms=begun_ms)), num - 1))
+        target, config = (config_of(num, gid) for gid in (owner if isinstance(owner, tuple) else (owner, owner)))
+        begun_ms = NOON_MS + 1000 * begun_s
+        puts.append(Put(NEXT_CHANGE_KEY.encode(), pack_change(Change(target, time_ms=begun_ms)), num - 1))
         if in_force_s is not None:
             past = PastConfig(config, b"", begun_ms, NOON_MS + 1000 * in_force_s)
             puts += Put(config_key(num).encode(), pack_past_config(past), 0), put_current_config(config, num - 1)
@@ -67,6 +73,7 @@ CASES = {
     "it has left for good": (STOPPED, [OWNS, LEAVES], None),
     "it left before the oldest known change": (STOPPED, [(2, 50, 51)], None),
     "its shard is taken from it": (STOPPED, [OWNS, (2, 14, 15)], ("was down for at least 5.0 s", 10_000)),
+    "a move to it is cancelled": (STOPPED, [OWNS, LEAVES, ((1, 2), 25, 31)], ("was down for at least 6.0 s", 25_000)),
     "a move to it still waits": (STOPPED, [OWNS, LEAVES, (1, 25, None)], ("is down now", 25_000)),
     "a move from it still waits": (STOPPED, [OWNS, (2, 8, None)], ("is down now", 10_000)),
 }
