@@ -20,13 +20,8 @@ async def test_raises(world, tmp_path, monkeypatch):
 async def test_no_traceback(world):
     pass
 
-@pytest.fixture
-def breaks(world):
-    yield
-    raise OSError("in the teardown")
-
-async def test_teardown(world, breaks):
-    pass
+async def test_teardown(world, request):
+    request.addfinalizer(lambda: 1 / 0)
 
 async def test_subtest(world, subtests):
     with subtests.test():
