@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
@@ -180,6 +181,14 @@ def test_no_module_of_a_peer_keeps_the_wall_clock_from_its_import():
     files = [file for name in ("store", "raftlog", "shardkv", "ctrler") for file in (ROOT / name).rglob("*.py")]
     own = [file for file in (*files, ROOT / "tools/serve.py") if file.resolve() == file]
     assert own and not [file for file in own if kept.search(file.read_text())]
+
+
+def test_a_fork_of_the_tests_process_has_the_original_popen():
+    assert subprocess.Popen._execute_child.__module__ != "subprocess"
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # about threads, from Python 3.12 on
+        if (pid := os.fork()) == 0:
+            os._exit(subprocess.Popen._execute_child.__module__ != "subprocess")
+    assert os.waitpid(pid, 0)[1] == 0
 
 
 RUNNER = """

@@ -139,6 +139,12 @@ def adopting_orphans() -> Iterator[None]:
         prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(0))
 
 
+def _restore_popen() -> None:
+    """A fork starts every program really, so it needs no frame of ours inside `Popen`. `check_crashes` would take that
+    for the program's own line, whenever a child makes a file call before `Popen` has returned."""
+    subprocess.Popen._execute_child = _really_start
+
+
 class PopenForker:
     """Forks these `programs` for this process. The first one starts the preloaded process, unless its socket and its
     process id are given as `preloaded`. That process gets the `variables`, and so only a start with them is forked."""
@@ -174,6 +180,7 @@ class PopenForker:
         subprocess.Popen._execute_child = execute_child
         # A fork of this process must not keep the preloaded one alive.
         os.register_at_fork(after_in_child=self._drop_preloaded)
+        os.register_at_fork(after_in_child=_restore_popen)
         atexit.register(self.close)
 
     def reset_baseline(self) -> None:
