@@ -17,6 +17,7 @@ import trio
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S, LongWaitWarnings
 from shardkv.client.router import QUERY_REPLY_FIELDS, Routing, decode_routing_reply
+from shardkv.client.session import WRITE_OBSERVER
 from shardkv.config import MAX_CONFIG_NUM, ShardConfig
 from shardkv.ctrler.methods import (
     METHODS,
@@ -343,6 +344,8 @@ class ControllerClient:
     ) -> int:
         # A change may take long, so each controller gets more time for it than for other calls.
         known = request if request is not None else self.request_id()
+        if (observe := WRITE_OBSERVER.get()) is not None:
+            observe(known)
         try:
             reply = await self._call(method, [known, *args], 1, deadline_s, CHANGE_ATTEMPT_TIMEOUT_S, CHANGE_RESEND_S)
         except Maybe as late:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import count
 from math import inf
@@ -237,6 +238,10 @@ class ClientSession:
 NO_SESSION_HEADER = SessionHeader(0, 0, 0, 0)
 """The header of a write without a session, like those of the labs' clerk."""
 
+WRITE_OBSERVER: ContextVar[Callable[[Write | bytes], None] | None] = ContextVar("write_observer", default=None)
+"""A function that gets each `Write` that this task begins, and the request id of each change of the configuration. Only
+the test kit sets it, to find a call's entries in the logs."""
+
 
 def check_steps(command: Transact) -> None:
     """Raise `Refused` if a transaction has more than `MAX_STEPS` checks and steps."""
@@ -328,6 +333,8 @@ class Write:
         """Take a number in the session, before the first attempt."""
         if self.session is not None:
             self.header = self.session.begin(self)
+        if (observe := WRITE_OBSERVER.get()) is not None:
+            observe(self)
 
     async def attempt(self, group: GroupCaller, begun: StartedAttempt | None = None) -> Reply | None:
         """Send the write once, unless that has `begun`. Returns the reply, or None if it must be sent again. Raises

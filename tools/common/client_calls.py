@@ -7,16 +7,20 @@ from dataclasses import dataclass, field
 TOOK_EFFECT, NO_EFFECT, NO_ENTRY, NOT_KNOWN = "took effect", "no effect", "no entry", "not known"
 """What the logs say about a write: a committed entry changed something, its committed entries changed nothing, the logs
 are whole and have no entry for it, or they cannot tell."""
+CONFIGURATION_KEY = "configuration"
+"""What stands for a key in the calls that read or change the configuration."""
 
 
 @dataclass(frozen=True)
 class SentWrite:
-    """What identifies a write in a log: its `session` and its `number` in it, or the `request_id` of a change of the
-    configuration. A write without a session has none of them."""
+    """What identifies a write in a log: its `session` (in hex), its `shard` and its `number` there, or the `request_id`
+    of a change of the configuration. If nothing does, `untraceable` says why."""
 
     session: str = ""
+    shard: int = 0
     number: int = 0
     request_id: str = ""
+    untraceable: str = ""
 
 
 @dataclass(frozen=True)

@@ -90,6 +90,7 @@ VERBS = {
     "sessions": QuerySpec("disk.stored_state:sessions", complete=True),
     "history": QuerySpec("queries.key_operations:history", complete=True),
     "write_counts": QuerySpec("queries.write_counts:write_counts", complete=True),
+    "effects": QuerySpec("queries.write_effects:write_effects", over_network=False),
     "activity": QuerySpec("queries.request_counts:count_requests"),
     "batches": QuerySpec("queries.write_counts:put_batch_times", over_network=False),
     "counts": QuerySpec("queries.shard_history:shard_change_counts", over_network=False),

@@ -42,28 +42,30 @@ def prepare_page(
     message = report.longreprtext if error is None else _message_of(error)
     secrets = TokenRedactor([folder for folder, record, _ in clusters if not record.is_virtual], message)
     test = _make_failed_test_record(item, error, secrets.hide(message), subjects[-1])
-    draw: Callable[[], Page] = partial(page_with_failure, Page("", []), test, "no cluster", [], FailureMoment(0))
+    page = page_with_failure(Page("", []), test, "no cluster", [], FailureMoment(0))
     if (world := subjects[-1].world) is not None:
         from shardkv.tools.pytest_plugin.network_page import build_world_failure_page
 
         page = build_world_failure_page(test, errors, world, subjects[-1].sweep_run)
-        draw = lambda: page  # noqa: E731
+    draw: Callable[[], tuple[str, list[str]]] = lambda: (secrets.hide(page.html()), [])  # noqa: E731
     last_step_ms = 0.0
-    for number, (folder, record, steps) in enumerate(clusters, 1):
+    for number, (folder, record, faults) in enumerate(clusters, 1):
         from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE
         from shardkv.tools.testkit.harness.scenario import add_failure_to_record
 
-        record = add_failure_to_record(record, test, *first_cleanup_step(steps, errors, record.end_ms))
+        record = add_failure_to_record(record, test, *first_cleanup_step(faults.steps, errors, record.end_ms))
+        record = replace(record, client_calls=faults.calls.recorded(secrets.hide))
         if len(clusters) > 1:
             record = replace(record, run=f"{record.run}, cluster {number} of {len(clusters)}")
         write_private(folder / RECORD_FILE, secrets.hide(record.as_json()))
         if (its_last_ms := max((step.time_ms for step in record.steps), default=0)) >= last_step_ms:
             last_step_ms = its_last_ms
             draw = partial(_cluster_page, folder, record, secrets)
-    return lambda: (secrets.hide(draw().html()), [])
+    return draw
 
 
-def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) -> Page:
+def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) -> tuple[str, list[str]]:
+    from shardkv.tools.inspect.report.calls_text import maybe_lines
     from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
     from shardkv.tools.inspect.verdict.run_checks import judge
     from shardkv.tools.testkit.harness.disk_verdict import was_injected
@@ -73,9 +75,9 @@ def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) 
     faults = [finding for finding in verdict.findings if finding.severity == "fault"]
     injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, record.steps)}
     accidents = tuple(one for one in verdict.incidents if (one.finding, one.peers) not in injected)
-    return VerdictWithMassWrites(replace(verdict, incidents=accidents), read_peer_traces(verdict)).page(
-        record=record, hide=secrets.hide
-    )
+    disks = VerdictWithMassWrites(replace(verdict, incidents=accidents), read_peer_traces(verdict))
+    page = disks.page(record=record, hide=secrets.hide)
+    return secrets.hide(page.html()), [secrets.hide(line) for line in maybe_lines(record.client_calls, disks.effects)]
 
 
 def _exception_path_to_first_leaf(error: BaseException) -> list[BaseException]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections import Counter
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
     from shardkv.tools.testkit.audit.results import AuditResults
+    from shardkv.tools.testkit.harness.fault_log import FaultLog
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweepRun
     from shardkv.tools.testkit.world import World
@@ -52,8 +53,8 @@ class PageSubject(NamedTuple):
     """A cluster or a world that the page of a failed test can show. The functions are called only if the test fails."""
 
     seed: int
-    cluster: Callable[[], tuple[Path, ScenarioRecord, Sized] | None] = lambda: None
-    """A function that returns the directory of the disks, the scenario record and the fault log's steps, or None if no
+    cluster: Callable[[], tuple[Path, ScenarioRecord, FaultLog] | None] = lambda: None
+    """A function that returns the directory of the disks, the scenario record and the fault log, or None if no
     cluster was started."""
     interrupted_at: Callable[[], list[tuple[FrameType, int]]] = list
     """A function that returns the frames in which the test was waiting when an error elsewhere ended it."""

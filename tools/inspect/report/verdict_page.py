@@ -21,6 +21,7 @@ from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord, read_record
 from shardkv.tools.inspect.history.write_activity import read_activity
 from shardkv.tools.inspect.incidents.unusual_writes import mass_write_incidents
+from shardkv.tools.inspect.report.call_effects import join_calls_with_logs
 from shardkv.tools.inspect.report.calls_page import page_with_calls
 from shardkv.tools.inspect.report.failed_test_page import failure_moment
 from shardkv.tools.inspect.report.incident_cards import CardBuilder
@@ -77,6 +78,8 @@ class VerdictWithMassWrites:
         mass, limits = mass_write_incidents(self._disks, self._groups, self._activity, directory)
         self.limits = [*self._activity.limits, *limits]
         self.verdict = replace(verdict, incidents=rank_incidents([*verdict.incidents, *mass]))
+        self.effects = CallEffects()
+        """What the logs made of the calls of a failed test, once its page is built."""
 
     def page(
         self, *, redact: bool = False, record: ScenarioRecord | None = None, hide: Callable[[str], str] = str
@@ -97,7 +100,8 @@ class VerdictWithMassWrites:
         whole = self._with_verdict(whole)
         if record and record.failure:
             whole = page_with_failure(whole, record.failure, record.run, record.steps, failure_moment(record, events))
-            return page_with_calls(whole, record, CallEffects())
+            self.effects = join_calls_with_logs(record.client_calls.calls, self._groups, self._disks, hide)
+            return page_with_calls(whole, record, self.effects)
         return whole
 
     def _with_verdict(self, whole: Page) -> Page:

@@ -34,6 +34,7 @@ What these use:
 The report of a test:
 
     awaits              notices a missing `await`, and one outside of Trio
+    call_log            records the calls of a test's own clients; `call_arguments` copies their arguments
     disk_verdict        finds the faults on the disks that the test has not ordered
     fault_log           records the faults of a test, and finds those that had no effect
     peer_exits          finds in a peer's log file why it exited, and whether a bug was the cause

@@ -8,12 +8,14 @@ from typing import Any
 
 from shardkv.client.api import Client
 from shardkv.ctrler.api import ControllerClient
+from shardkv.tools.testkit.harness.call_log import records_calls
 from shardkv.tools.testkit.harness.cluster import Cluster
 
 
 class AwaitCheckedCluster(Cluster):
     """A cluster of `shardkv_both` gives out clients on which a forgotten `await` fails the test."""
 
+    @records_calls
     def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[Client]:
         """Connect a client as `Cluster.client` does. `SimCluster.client` is skipped on purpose: it takes other
         arguments, and sets no deadline."""
@@ -25,6 +27,7 @@ class AwaitCheckedCluster(Cluster):
         async with connection as kv:
             yield self._faults.awaits.watch(kv)
 
+    @records_calls
     def controller_client(self, *, peer: str | None = None) -> ControllerClient:
         """Return a client of the controllers, as `Cluster.controller_client` describes."""
         return self._faults.awaits.watch(super().controller_client(peer=peer))  # type: ignore[safe-super]

@@ -31,6 +31,7 @@ from shardkv.tools.cluster.procedures.replacement import REPLACE_TIMEOUT_S
 from shardkv.tools.common.cuts import links_between
 from shardkv.tools.inspect.api import Disks, Peer
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
+from shardkv.tools.testkit.harness.call_log import records_calls
 from shardkv.tools.testkit.harness.churn import churn
 from shardkv.tools.testkit.harness.crash_points import (
     DOWN_REASON_KILLED,
@@ -102,6 +103,7 @@ class Cluster(ABC):
     def controllers(self) -> Sequence[str]:
         """Return the addresses of the controllers, which `shardkv.connect` needs to find the cluster."""
 
+    @records_calls
     def client(self, *, peer: str | None = None, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
         """Connect a key/value client to the cluster: `async with cluster.client() as kv`. The options are those of
         `shardkv.connect`.

@@ -17,6 +17,7 @@ from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.user_code import calling_test_line
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, KnownExit
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
+from shardkv.tools.testkit.harness.call_log import CallLog
 
 T = TypeVar("T")
 
@@ -54,6 +55,7 @@ class FaultLog:
         """Mistakes that could not be raised where they were noticed. `take_unreported_mistakes` reports them."""
         self._blocks: dict[object, str] = {}
         self.awaits = MissingAwaitDetector(self.missed.append)
+        self.calls = CallLog()
 
     @property
     def lines(self) -> list[str]:

@@ -45,13 +45,13 @@ from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
 from shardkv.tools.cluster.remote.peer_calls import POLLING_STATUS_TIMEOUT_S, open_rpc_client, peer_statuses
 from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, failpoint_that_ended_peer
-from shardkv.tools.common.failed_test import Step
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.legacy.names import translate_old_layout_fields, with_old_attributes
 from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
 from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
+from shardkv.tools.testkit.harness.call_log import records_calls
 from shardkv.tools.testkit.harness.cluster import Cluster, PeerRunState, removed_peer_error
 from shardkv.tools.testkit.harness.controller_clients import ConnectsForEachCall
 from shardkv.tools.testkit.harness.crash_points import (
@@ -64,7 +64,7 @@ from shardkv.tools.testkit.harness.crash_points import (
     format_down_peers,
 )
 from shardkv.tools.testkit.harness.damage import RecordChooser
-from shardkv.tools.testkit.harness.fault_log import now_ms
+from shardkv.tools.testkit.harness.fault_log import FaultLog, now_ms
 from shardkv.tools.testkit.harness.kept_connections import keeping_connections, shared_or_new_rpc_client
 from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.progress import PeerProgress
@@ -128,6 +128,7 @@ class ProcessCluster(Cluster):
         """Return the addresses of the controllers, which clients need to connect."""
         return list(self.addresses(0).values())
 
+    @records_calls
     def controller_client(self, *, peer: str | None = None) -> ControllerClient:
         """Return a client of the controllers, which adds and removes groups and moves shards. It needs no closing. With
         `peer`, it asks only that controller."""
@@ -402,10 +403,10 @@ class ProcessCluster(Cluster):
         down = self._down() if self._down_at_end is None else self._down_at_end
         return [*format_down_peers(down), *self._log_lines()]
 
-    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[Step]] | None:
-        """Return the cluster's directory, its scenario record and the steps of its fault log, or None if the cluster
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, FaultLog] | None:
+        """Return the cluster's directory, its scenario record and its fault log, or None if the cluster
         was never started or the test has deleted it."""
-        return (self.folder, self._record(), self._faults.steps) if (self.folder / MANIFEST_FILE).exists() else None
+        return (self.folder, self._record(), self._faults) if (self.folder / MANIFEST_FILE).exists() else None
 
     def _record(self, exits: Sequence[PeerExit] | None = None) -> ScenarioRecord:
         """Return what the test has done up to the cluster's end, or up to now if it still runs. `exits` are those that

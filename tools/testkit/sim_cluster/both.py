@@ -20,7 +20,6 @@ from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
-from shardkv.tools.common.failed_test import Step
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.cluster import Cluster
@@ -170,8 +169,8 @@ class ClusterFactory:
         assert self._cluster is not None
         return self._cluster._all_disks()
 
-    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, list[Step]] | None:
-        return None if self._cluster is None else (self._kept_disks, self._record(), self._faults.steps)
+    def _disks_and_record(self) -> tuple[Path, ScenarioRecord, FaultLog] | None:
+        return None if self._cluster is None else (self._kept_disks, self._record(), self._faults)
 
     def _interrupted_at(self) -> list[tuple[FrameType, int]]:
         """Return the frames in which the test waited when a simulated peer's bug ended it."""

@@ -1,0 +1,137 @@
+"""The record of the calls of a test's own clients."""
+
+import inspect
+import re
+from unittest import mock
+
+import pytest
+import trio
+
+import shardkv
+from shardkv import txn
+from shardkv.raftlog.net.access import REDACTED_TOKEN, Role, Token
+from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES
+from shardkv.tools.pytest_plugin.redaction import TokenRedactor
+from shardkv.tools.testkit.harness import call_log
+from shardkv.tools.testkit.harness.call_arguments import bounded_copy, show_copy
+from tests.support.recorded_calls import play_recorded
+
+TOKEN = bytes(range(32)).hex()
+
+
+@pytest.fixture
+def play(tmp_path):
+    def play(test):
+        async def with_a_client(cluster):
+            async with cluster.client() as kv:
+                await test(cluster, kv)
+
+        return play_recorded(with_a_client, tmp_path, Layout(1, 1, 1, shards=1))[0]
+
+    return play
+
+
+def test_a_call_has_its_line_its_times_and_its_answer_or_error(play):
+    async def test(cluster, kv):
+        await kv.add("n", 5)  # the line
+        with pytest.raises(shardkv.NoKey):
+            await kv.get(key="missing")
+        await kv.get_many(iter(["n"]))
+        await kv.txn(txn.put("n", b"6"))
+        await cluster.controller_client().query()
+        await cluster.kill("server-1-0")
+        with trio.move_on_after(2):
+            await kv.get("n")
+
+    recorded = play(test)
+    assert [(call.client, call.text, call.answer or call.error, call.keys) for call in recorded.calls] == [
+        ("client 1", "add(n, 5)", "5", ["n"]),
+        ("client 1", "get(key=missing)", "NoKey", ["missing"]),
+        ("client 1", "get_many(<list_iterator>)", "{n: 5, version 1}", []),
+        ("client 1", "txn(SetStep(n, 6, None))", "TxnResult(True, [2])", ["n"]),
+        ("controller client 1", "query()", "configuration 1", ["configuration"]),
+        ("client 1", "get(n)", "Cancelled", ["n"]),
+    ]
+    add, *_, cancelled = recorded.calls
+    assert re.search(r"(?m)^> \d+ +await kv.add.*# the line", recorded.excerpts[add.source])
+    assert add.source.startswith("test_call_log.py:") and len(add.writes) == 1
+    assert cancelled.end_ms - cancelled.begin_ms == pytest.approx(2000, abs=1)
+
+
+def test_a_workload_and_the_renewals_of_a_lock_are_not_recorded(play):
+    async def test(cluster, kv):
+        async with cluster.workload(), kv.lock("door", ttl=0.3):
+            await trio.sleep(0.5)
+            assert [row async for row in kv.scan(prefix="door")]
+
+    calls = play(test).calls
+    assert [call.text for call in calls] == ["acquire(door)", "scan(prefix=door)", "release(door)"]
+    assert len(calls[0].writes) == 1
+
+
+def test_only_the_newest_calls_are_kept(play, monkeypatch):
+    async def test(cluster, kv):
+        for number in range(5):
+            await kv.get(str(number), None)
+
+    monkeypatch.setattr(call_log, "MAX_RECORDED_CALLS", 2)
+    recorded = play(test)
+    assert ([call.keys for call in recorded.calls], recorded.dropped) == ([["3"], ["4"]], 3)
+
+
+def test_a_recorded_client_keeps_its_type_and_can_be_mocked(play):
+    async def test(cluster, kv):
+        assert type(kv) is shardkv.Client and inspect.iscoroutinefunction(kv.put)
+        assert "version" in inspect.signature(kv.put).parameters
+        for owner in (kv, shardkv.Client):
+            with mock.patch.object(owner, "put", return_value=7):
+                async with cluster.client():  # which must not wrap the mock
+                    assert await kv.put("a", b"") == 7
+                kv.put.assert_awaited_once_with("a", b"")
+        await kv.put("real", b"")
+
+    assert [call.text for call in play(test).calls] == ["put(real, '')"]
+
+
+def test_every_public_call_of_a_client_is_recorded():
+    for kind in call_log._READS:
+        public = {name for name, _ in inspect.getmembers(kind, inspect.iscoroutinefunction) if name[0] != "_"}
+        assert public <= {*call_log._READS[kind].split(), *call_log._WRITES[kind].split()}
+
+
+class Hostile(dict):
+    def items(self):
+        raise AssertionError
+
+    __iter__ = __len__ = __repr__ = items
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        (b"x" * 5000, "x" * 40 + "... (5,000 bytes)"),
+        (dict.fromkeys("abcdef", b"\x01"), "{a: 0x01, b: 0x01, c: 0x01, d: 0x01, and 2 more}"),
+        ([[[[1]]]], "[[[<list>]]]"),
+        pytest.param(10**5000, "<int>", id="huge"),
+        pytest.param(Hostile(a=1), "{a: 1}", id="hostile"),
+        ("a\nb\x1b", "0x610a621b"),
+        ("a\nb", "a\\nb"),
+        (Token(bytes(range(32))), "<Token>"),
+        (Role(1), "<Role>"),
+        (f"{'key=' * 8}{TOKEN}", f"{'key=' * 8}(hidden)"),
+        (f"a\n{TOKEN}", "a\\n(hidden)"),
+        (b"\x80" + TOKEN.encode(), "0x(hidden)"),
+        (f"{'f' * (MAX_KEPT_BYTES - 21)} {TOKEN}", f"(hidden) (hidden)... ({MAX_KEPT_BYTES + 44} bytes)"),
+    ],
+)
+def test_an_argument_is_bounded_and_hidden_before_it_is_shortened(tmp_path, value, text):
+    hide = TokenRedactor([tmp_path], "").hide
+    assert show_copy(bounded_copy(value), hide).replace(REDACTED_TOKEN, "(hidden)") == text
+
+
+def test_a_copy_is_not_changed_with_its_original():
+    values = {"a": bytearray(b"old")}
+    copy = bounded_copy(values)
+    values["a"][:], values["b"] = b"new", b""
+    assert show_copy(copy, str) == "{a: old}"
