@@ -234,11 +234,12 @@ def _print_outcome(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
     own = (
         f"{found['moves']} moves, {found['bulk_mb']:.0f} MB of large writes, {found['snapshots']} snapshots installed; "
     )
+    struck = sum(found["cycles"].values())
     click.echo(
         f"{outcome.verdict}: seed {found['seed']}, {found['lasted_s']:.0f} s, {found['acknowledged_writes']} writes "
         f"acknowledged, {found['answered_reads']} reads, {found['failed']} without an answer; "
         f"{own if outcome.plan.system is None else ''}"
-        f"{sum(found['cycles'].values())} faults struck; {found['judged'] or 'nothing could be judged'}"
+        f"{struck} fault{'s' * (struck != 1)} struck; {found['judged'] or 'nothing could be judged'}"
     )
     for line in "\n".join([*outcome.findings, *format_debug_hints(outcome)]).splitlines():
         click.echo(f"  {line}")
