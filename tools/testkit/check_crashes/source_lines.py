@@ -54,7 +54,7 @@ def start_marking_source_lines(trace: Path, marks: int, mark: Callable[[str], No
     """Start marking source lines in the file `trace`, in this thread and in threads that start later.
 
     `mark` writes a mark to the descriptor `marks`. A mark consists of a position in the trace and a source line, and
-    means that this line made the thread's calls from that position on.
+    means that this line made the thread's calls from that position on. An empty line means that none did.
     """
     with trace.open("rb") as file:
         view = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
@@ -71,6 +71,8 @@ def start_marking_source_lines(trace: Path, marks: int, mark: Callable[[str], No
     def start(*first: Any) -> Any:
         position, marked, number = end_of_trace(), "", 0
         latest: FrameType | None = None
+        if first:  # a new thread, whose calls would otherwise get the lines of other threads
+            mark(f"{position} ")
 
         def on_event(frame: FrameType, event: str, _: object) -> Any:
             nonlocal position, marked, latest, number
@@ -84,6 +86,10 @@ def start_marking_source_lines(trace: Path, marks: int, mark: Callable[[str], No
                     marked = line
             latest = frame.f_back if event == "return" else frame  # the caller's line goes on
             number = latest.f_lineno if latest else 0
+            # A pool may give the thread other work, which runs no traced line that could be marked afterwards.
+            if first and marked and event == "return" and not source_line_to_show(latest, number):
+                mark(f"{position} ")
+                marked = ""
             return on_event
 
         def on_call(frame: FrameType, event: str, _: object) -> Any:

@@ -161,7 +161,7 @@ class TraceParser(_RecordingBuilder):
 
     def line_at(self, thread: int, position: int) -> str:
         """Return the source line that `thread` was running at this `position` of the trace, or "". For a child process
-        or a library's thread, return the latest line of any thread."""
+        or a C library's thread, return the latest line of any thread."""
         for marked in (self._marked.get(thread, []), self._marked[0]):
             if at := bisect_right(marked, position, key=lambda mark: mark[0]):
                 return marked[at - 1][1]
@@ -273,7 +273,7 @@ class TraceParser(_RecordingBuilder):
                     self._output.add(path)
         elif text[0] == SOURCE_LINE_MARK:
             position, _, line = text[1:].partition(" ")
-            for thread in (call.thread, 0):
+            for thread in (call.thread, 0) if line else (call.thread,):
                 self._marked.setdefault(thread, []).append((int(position), line))
         elif text[0] == FAILURE_HINT_MARK:
             self.notes[text[1:]] = None

@@ -56,6 +56,20 @@ def test_the_report_has_the_lines_of_c_code_threads_and_children_and_a_copy(swee
     assert (copy / "old").exists() and not (copy / "f").exists()
 
 
+def test_a_call_that_a_thread_makes_outside_of_the_users_code_has_no_line(sweep):
+    def in_thread():
+        Path("t").mkdir()
+
+    def action():
+        Path("m").mkdir()
+        with ThreadPoolExecutor(1) as pool:
+            for work in Path("before").mkdir, in_thread, Path("after").mkdir:
+                pool.submit(work).result()
+
+    with found(r"create before\n.*create t +\S+ \(in_thread\)\n.*create after\n"):
+        sweep(None, action, lambda returned: not returned or Path("after").exists())
+
+
 def test_the_check_gets_what_was_acknowledged_before_the_cut(sweep):
     def action(is_early, acknowledge):
         for name in "ab":
