@@ -57,11 +57,6 @@ class FaultLog:
         self.awaits = MissingAwaitDetector(self.missed.append)
         self.calls = CallLog()
 
-    @property
-    def lines(self) -> list[str]:
-        """The text of each step."""
-        return [step.text for step in self.steps]
-
     def add(self, call: str, text: str, *peers: str) -> int:
         """Add a step, with the current time and the test's place. Return its index."""
         time_ms, line = now_ms(), calling_test_line()

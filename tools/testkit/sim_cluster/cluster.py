@@ -369,7 +369,7 @@ class SimCluster(SimClusterFaultsBase):
     def _workload_rng(self) -> Random:
         if isinstance(self._world, WorldAdapter):
             return super()._workload_rng()
-        return self._world.rng("workload", len(self._faults.lines))  # a `SimWorld` does not seed `SystemRandom`
+        return self._world.rng("workload", len(self._faults.steps))  # a `SimWorld` does not seed `SystemRandom`
 
     # --- members -------------------------------------------------------------------------------------------------
 
