@@ -120,6 +120,8 @@ def page_with_failure(page: Page, test: FailedTest, run: str, steps: Sequence[St
         chart = Lanes("Nothing was recorded", [], (), Axis(0.0, 1.0), timed=True)
         page = replace(page, blocks=[chart, *page.blocks])
     card = _failure_card(test, steps, moment, chart.axis)
+    if not chart.lanes:  # the axis is invented
+        card = card._replace(when="", details=[(word, text) for word, text in card.details if word != "When"])
     return replace(
         page,
         title=f"{test.name} · {run}",

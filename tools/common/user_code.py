@@ -59,7 +59,9 @@ class SourceLine(NamedTuple):
         Return "" if there is no source, as for the generated methods of a dataclass."""
         source = linecache.getlines(self.code.co_filename)
         first, last = max(self.number - before, self.code.co_firstlineno), self.number + after
-        code = dedent("".join(f"{line.rstrip()[:MAX_EXCERPT_LINE_CHARS]}\n" for line in source[first - 1 : last]))
+        lines, most = map(str.rstrip, source[first - 1 : last]), MAX_EXCERPT_LINE_CHARS
+        # The dots also tell the page's redactor that it may see only a part of a token.
+        code = dedent("".join(f"{line[:most]}{'...' * (len(line) > most)}\n" for line in lines))
         return "\n".join(
             f"{'>' if at == self.number else ' '} {at:>{len(str(last))}} {line}"
             for at, line in enumerate(code.split("\n")[:-1], first)

@@ -105,15 +105,15 @@ def _make_failed_test_record(
     chain = [] if error is None else _exception_path_to_first_leaf(error)
     # A bug of a simulated peer does not pass through the test, but cancels it.
     lines = user_lines([*subject.interrupted_at(), *_frames_of(chain).items()])
-    *callers, innermost = [line for line in lines if line.excerpt(0)] or [None]
+    lines = [line for line in lines if line.excerpt(0)]  # generated code has nothing to show
     return FailedTest(
         item.nodeid,
         type(chain[-1]).__name__ if chain else "Failed",
         re.sub(r"\x1b\[[0-9;]*m", "", message),  # pytest colours the differences for a terminal
         repro_command(item, subject.seed),
-        innermost.place if innermost else "",
-        innermost.excerpt(EXCERPT_LINES_BEFORE) if innermost else "",
-        {line.place: line.excerpt(0) for line in callers if line and line != innermost},
+        lines[-1].place if lines else "",
+        lines[-1].excerpt(EXCERPT_LINES_BEFORE) if lines else "",
+        {line.place: line.excerpt(0) for line in lines if line.place != lines[-1].place},
     )
 
 
