@@ -27,7 +27,7 @@ The process that prints puts the answers of several peers together:
     point_in_time/      reads the keys as of a time, or from a backup
     undo/               finds the values that some writes have destroyed
     lost_writes/        finds the committed writes that the cluster has lost
-    incidents/          finds outages, correlated crashes and unusual writes
+    incidents/          finds outages, correlated crashes and mass writes
     verdict/            runs all checks
     report/             shows the results as text and as a page
     api                 offers them as `shardkv.disks`

@@ -4,7 +4,7 @@ in a temporary SQLite database, because they may not fit in memory."""
 from __future__ import annotations
 
 import sqlite3
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
 from os.path import commonprefix
@@ -22,38 +22,32 @@ _CHANGES_BY_KEY_SQL = "SELECT key, time_ms, run FROM changes ORDER BY key, arriv
 
 
 @dataclass(slots=True)
-class KeySpan:
-    """A number of different keys, with the lowest and the highest of them."""
+class DestroyedKeys:
+    """The `count` different keys that `run` has overwritten or removed. `older` of them existed before it began."""
 
+    run: WriteRun
     count: int = 0
+    older: int = 0
     lowest: bytes = b""
     highest: bytes = b""
 
-    def add(self, key: bytes) -> None:
+    def add(self, key: bytes, created_ms: int) -> None:
         """Count `key`, which must be higher than all that were counted before."""
         if not self.count:
             self.lowest = key
-        self.count += 1
         self.highest = key
+        self.count += 1
+        self.older += created_ms < self.run.first_ms
 
     @property
     def prefix(self) -> bytes:
         """The longest common prefix of the keys."""
         return commonprefix([self.lowest, self.highest]) or b""  # noqa: RUF071  # keys are not paths
 
-
-@dataclass(slots=True)
-class DestroyedKeys:
-    """The `keys` that `run` has overwritten or removed. `older` are those that existed before the run began."""
-
-    run: WriteRun
-    keys: KeySpan = field(default_factory=KeySpan)
-    older: KeySpan = field(default_factory=KeySpan)
-
     @property
     def is_mostly_new(self) -> bool:
         """Whether most of the keys were created after the run began, as the jobs of a queue are."""
-        return 2 * self.older.count < self.keys.count
+        return 2 * self.older < self.count
 
 
 class DestroyedKeyCounter:
@@ -92,9 +86,7 @@ class DestroyedKeyCounter:
                     created_ms = time_ms
                 elif number not in counted:
                     counted.add(number)
-                    totals[number].keys.add(key)
-                    if created_ms < totals[number].run.first_ms:
-                        totals[number].older.add(key)
+                    totals[number].add(key, created_ms)
         return totals
 
     def close(self) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
-from shardkv.tools.inspect.history.destroyed_keys import DestroyedKeyCounter, DestroyedKeys, KeySpan
+from shardkv.tools.inspect.history.destroyed_keys import DestroyedKeyCounter, DestroyedKeys
 from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_activity import TIME_BUCKET_MS, TimeBucket, WriteActivity
 from shardkv.tools.inspect.history.write_run_names import undo_command
@@ -46,7 +46,7 @@ def mass_write_incidents(
         for period in _periods_to_replay(activity):
             with closing(DestroyedKeyCounter(period[0])) as counter:
                 listing = list_runs(written, peers.shards, names=peers.token_names, around=period, observer=counter)
-                large = [one for one in counter.totals() if one.older.count >= MIN_KEYS_FOR_INCIDENT]
+                large = [one for one in counter.totals() if one.older >= MIN_KEYS_FOR_INCIDENT]
             found += large
             unknown += [*listing.limits, *listing.commit_limits(one.run for one in large)]
     except sqlite3.OperationalError as error:
@@ -93,9 +93,9 @@ def _similar_runs(found: Sequence[DestroyedKeys]) -> list[list[DestroyedKeys]]:
     """Group the runs by their kind and the top prefixes of their keys. Each group begins with its largest, and then its
     latest run."""
     alike: dict[tuple[object, ...], list[DestroyedKeys]] = defaultdict(list)
-    for one in sorted(found, key=lambda one: (one.keys.count, one.run.first_ms), reverse=True):
+    for one in sorted(found, key=lambda one: (one.count, one.run.first_ms), reverse=True):
         # A run of mostly new keys ranks last, and must not take the others there.
-        alike[one.run.kind, _top_prefix(one.keys.lowest), _top_prefix(one.keys.highest), one.is_mostly_new].append(one)
+        alike[one.run.kind, _top_prefix(one.lowest), _top_prefix(one.highest), one.is_mostly_new].append(one)
     return list(alike.values())
 
 
@@ -105,30 +105,22 @@ def _top_prefix(key: bytes) -> bytes:
     return match[0] if match else b""
 
 
-def _describe_range(keys: KeySpan) -> str:
-    return f"from {quote_bytes(keys.lowest)} to {quote_bytes(keys.highest)}"
-
-
-def _describe_place(keys: KeySpan) -> str:
-    prefix = trim_to_separator(keys.prefix)
-    return f"under {quote_bytes(prefix)}" if prefix else _describe_range(keys)
-
-
 def _make_incident(destroyed: DestroyedKeys, directory: Path, known_ms: int) -> MassWriteIncident:
-    run, keys, older = destroyed.run, destroyed.keys, destroyed.older
+    run = destroyed.run
     writer = f"client {run.writer}" if run.client else "writers without a session"
     verb = "deleted" if run.kind == "delete" else "overwrote"
-    place, lasted = _describe_place(keys), format_duration(max(run.last_ms - run.first_ms, 1))
-    age = "All of them existed before it began."
-    if older.count < keys.count:
-        age = (
-            f"{older.count:,} of them, {_describe_place(older)}, existed before it began. An undo covers the rest too."
-        )
+    key_range = f"from {quote_bytes(destroyed.lowest)} to {quote_bytes(destroyed.highest)}"
+    prefix = trim_to_separator(destroyed.prefix)
+    place = f"under {quote_bytes(prefix)}" if prefix else key_range
+    lasted = format_duration(max(run.last_ms - run.first_ms, 1))
+    age = "All of them existed before the first request."
+    if destroyed.older < destroyed.count:
+        age = f"{destroyed.older:,} of them existed before the first request. An undo covers the rest too."
     is_whole = known_ms <= run.first_ms - MAX_PAUSE_IN_RUN_MS
     return MassWriteIncident(
         "mass-delete" if run.kind == "delete" else "mass-overwrite",
         # Several programs may write with one token and no session, or through one client of the Redis port.
-        f"{'One or more clients' if run.is_shared else 'One client'} {verb} {keys.count:,} keys",
+        f"{'One or more clients' if run.is_shared else 'One client'} {verb} {destroyed.count:,} keys",
         f"By {run.by or writer}, {place}, within {lasted}. {age}",
         tuple(sorted(run.groups)),
         since_ms=run.first_ms,
@@ -136,11 +128,11 @@ def _make_incident(destroyed: DestroyedKeys, directory: Path, known_ms: int) -> 
         earliest_ms=run.first_ms if is_whole else None,
         latest_ms=run.last_ms,
         doubt="" if is_whole else "It may have begun earlier: the entries before it are compacted.",
-        evidence=(f"{writer} {verb} keys {_describe_range(keys)}",),
+        evidence=(f"{writer} {verb} keys {key_range}",),
         advice="To get the old values back, save them with the undo command, and give its file to `shardkv load`.",
-        keys=keys.count,
+        keys=destroyed.count,
         undo=undo_command(run, directory),
         place=place,
-        key_range=_describe_range(keys),
+        key_range=key_range,
         is_mostly_new=destroyed.is_mostly_new,
     )

@@ -97,10 +97,18 @@ def test_a_run_of_mostly_new_keys_counts_them_all_and_comes_last_with_no_undo_in
     verdict = report_of(write_group(tmp_path, [*queue(2), *old_jobs])).verdict
     wipe, worker = verdict.incidents
     assert (wipe.keys, wipe.similar, worker.title) == (120, (), "One or more clients deleted 500 keys")
-    assert "under job/old/" in wipe.text and "All of them existed before it began." in wipe.text
-    assert "100 of them, under job/, existed before it began." in worker.text
+    assert "under job/old/" in wipe.text and "All of them existed before the first request." in wipe.text
+    assert "100 of them existed before the first request." in worker.text
     shown = "\n".join(verdict_lines(verdict))
     assert wipe.undo in shown and worker.text in shown and worker.undo not in shown
+
+
+@pytest.mark.medium
+def test_a_wipe_by_the_worker_of_a_queue_is_listed_with_the_range_of_its_keys(tmp_path):
+    writes = [*USERS, *queue(1), (LATER + 500, delete(range(300)))]
+    (one,) = report_of(write_group(tmp_path, writes)).verdict.incidents
+    assert one.keys == 800 and "from job/0000 to user/0299" in one.text
+    assert "350 of them existed" in one.text
 
 
 def cleanups_and_wipes(folder):
