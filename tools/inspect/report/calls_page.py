@@ -64,9 +64,9 @@ def page_with_calls(page: Page, record: ScenarioRecord, effects: CallEffects) ->
             topics[cards[0].topic] = [*of_keys, *failed]
         cards[0] = _with_last_read(cards[0], read)
     if maybes := [one for one in calls if one.is_maybe_with_effect]:
-        keys = sorted({key for one in maybes for key in one.touched_keys()})
+        keys = sorted({key for one in maybes for key in one.call.keys})
         cards.append(_maybe_card(maybes, record, chart.axis)._replace(topic=_topic(keys), view=failure.view))
-        topics.setdefault(_topic(keys), []).extend(_calls_of(calls, keys))
+        topics.setdefault(_topic(keys), []).extend([*maybes, *_calls_of(calls, keys)])
     # The clients come after the lanes that have no heading, such as the test's steps.
     above = list(takewhile(lambda lane: not lane.group, chart.lanes))
     with_clients = replace(

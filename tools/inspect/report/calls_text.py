@@ -57,13 +57,14 @@ class JoinedCall(NamedTuple):
             effects = sorted(effects, key=lambda one: not any(change.key in first for change in one.changes))
         for effect in effects[:most]:
             if effect.verdict == TOOK_EFFECT:
+                is_key_plain = self.call.keys == [one.key for one in effect.changes] and len(effect.changes) == 1
                 changes = [
-                    f"{'' if self.call.keys == [one.key] else one.key} {one.old} {arrow} {one.new}".lstrip()
+                    f"{'' if is_key_plain else f'{one.key}: '}{one.old} {arrow} {one.new}"
                     for one in sorted(effect.changes, key=lambda one: one.key not in first)
                 ]
                 # The changes of a call that has answered speak for themselves.
                 verdict = "" if self.call.answer and changes else f"{TOOK_EFFECT}, "
-                lines.append(f"{verdict}entry {effect.index}: {listed(changes, most)}".removesuffix(": "))
+                lines.append(f"{verdict}entry {effect.index}: {listed(changes, most, '; ')}".removesuffix(": "))
             else:
                 entry = f", entry {effect.index}" if effect.verdict == NO_EFFECT else ""
                 lines.append(f"{effect.verdict}{entry}: {effect.why}".removesuffix(": "))
@@ -73,9 +74,9 @@ class JoinedCall(NamedTuple):
         return lines
 
 
-def listed(texts: Sequence[str], most: int = MAX_LISTED) -> str:
+def listed(texts: Sequence[str], most: int = MAX_LISTED, separator: str = ", ") -> str:
     """Join the first `most` texts, and count the others."""
-    return ", ".join(texts[:most]) + (f" and {len(texts) - most:,} more" if len(texts) > most else "")
+    return separator.join(texts[:most]) + (f" and {len(texts) - most:,} more" if len(texts) > most else "")
 
 
 def joined_calls(calls: RecordedCalls, effects: CallEffects) -> list[JoinedCall]:

@@ -125,7 +125,7 @@ def test_a_call_with_many_writes_shows_that_of_the_key_read_last_and_counts_the_
     writes = [*(changed(n, "1", "2", f"k{n}") for n in range(6)), WriteEffect(NO_ENTRY)]
     page = page_of([(add(1000, "k", error="Maybe"), writes), (get(5000, "k5"), [])])
     lines = table_of(page).rows[0].cells[4].splitlines()
-    assert lines[0] == "took effect, entry 5: k5 1 → 2" and lines[3:] == [
+    assert lines[0] == "took effect, entry 5: k5: 1 → 2" and lines[3:] == [
         "and 4 more writes: 3 took effect, 1 no entry"
     ]
     assert page.incidents[0].topic == "only k5" and "add(k, 5)" in first_rows(page)
