@@ -1,6 +1,6 @@
 """Take the picture of chapter 2: `python -m tests.measure.failure_picture`.
 
-It is the first screen of the page that the chapter's `test_lost.py` writes, as Debian's chromium shows it.
+It is the first screen of the page that the chapter's `test_credit.py` writes, as Debian's chromium shows it.
 """
 
 import os
@@ -18,7 +18,7 @@ def main() -> None:
     chapter = (ROOT / "docs/testing/controllers.md").read_text(encoding="utf-8")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        (folder / "test_lost.py").write_text(dict(SAVED.findall(chapter))["test_lost.py"])
+        (folder / "test_credit.py").write_text(dict(SAVED.findall(chapter))["test_credit.py"])
         command = [sys.executable, "-m", "pytest", "-k", "[sim", "--basetemp=runs"]
         subprocess.run(command, cwd=folder, env={**os.environ, "PYTHONHASHSEED": "0"}, capture_output=True, check=False)
         (page,) = folder.glob("runs/shardkv-pages/*.html")

@@ -1,4 +1,4 @@
-"""The failure that docs/testing/controllers.md shows is the report of a real simulated run."""
+"""The failures that docs/testing/controllers.md shows are the reports of real simulated runs."""
 
 import re
 
@@ -18,10 +18,12 @@ def without_trace(report):
 
 @pytest.mark.slow
 @pytest.mark.real_starts
-def test_the_sample_failure_is_real(tmp_path):
-    (tmp_path / "test_lost.py").write_text(dict(SAVED.findall(PAGE))["test_lost.py"])
-    (sample,) = [block for block in code_blocks(PAGE, "text") if "AssertionError" in block]
-    done = run_pytest(
-        tmp_path, "test_lost.py", "-k", "[sim", "--tb=short", f"--basetemp={tmp_path / 'runs'}", others=True
-    )
-    assert_is_excerpt(without_trace(sample), without_trace(done.stdout))
+def test_the_sample_failures_are_real(tmp_path):
+    files = "test_credit.py", "test_lost.py"
+    for file in files:
+        (tmp_path / file).write_text(dict(SAVED.findall(PAGE))[file])
+    samples = [block for block in code_blocks(PAGE, "text") if "AssertionError" in block]
+    assert len(samples) == len(files)
+    done = run_pytest(tmp_path, *files, "-k", "[sim", "--tb=short", f"--basetemp={tmp_path / 'runs'}", others=True)
+    for sample in samples:
+        assert_is_excerpt(without_trace(sample), without_trace(done.stdout))
