@@ -98,7 +98,7 @@ def _recorded(
     target: str, seed: int, planted: str, states: int | None, jobs: int | None, keep: Path | None, as_json: bool
 ) -> bool:
     """Record and judge; whether a state failed. The recording stays where it can be used again, if one did."""
-    from shardkv.tools.testkit.powercut.recording import BadTrace
+    from shardkv.tools.testkit.powercut.syscalls import BadTrace
     from tests.powercut.targets import make_recording
 
     try:
@@ -124,7 +124,7 @@ def _campaign(
 ) -> bool:
     """Judge the states of a recording and tell about it."""
     from shardkv.tools.testkit.powercut.campaign import CrashStateId, run_campaign
-    from shardkv.tools.testkit.powercut.recording import BadTrace
+    from shardkv.tools.testkit.powercut.syscalls import BadTrace
     from tests.powercut.one_state import one_state
     from tests.powercut.targets import STATES, read
 

@@ -79,7 +79,8 @@ from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.tools.inspect.disk.verify import verify_peer
 from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark, SocketData, Step
-from shardkv.tools.testkit.powercut.recording import BadTrace, strace_command
+from shardkv.tools.testkit.powercut.strace import strace_command
+from shardkv.tools.testkit.powercut.syscalls import BadTrace
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Install, Method, Put, decode_command, encode_command
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, decode_reply, decode_reply_array

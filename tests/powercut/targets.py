@@ -17,7 +17,8 @@ from typing import Any
 import trio
 
 from shardkv.tools.testkit.powercut.campaign import PromiseTracker, RecordedProgram
-from shardkv.tools.testkit.powercut.recording import read_recording, record
+from shardkv.tools.testkit.powercut.recording import read_recording
+from shardkv.tools.testkit.powercut.strace import record
 from tests.powercut.child import Child
 from tests.powercut.peer import RECORDED, PeerWitness, drive
 from tests.powercut.peer_load import GID

@@ -59,7 +59,7 @@ def powercut(
     """
     from shardkv.tools.testkit.powercut.campaign import run_campaign
     from shardkv.tools.testkit.powercut.program import CheckFails, format_paths, record_program, skipped_folders
-    from shardkv.tools.testkit.powercut.recording import BadTrace
+    from shardkv.tools.testkit.powercut.syscalls import BadTrace
 
     checker = shlex.split(check)
     if not checker:

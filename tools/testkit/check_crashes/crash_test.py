@@ -43,7 +43,8 @@ from shardkv.tools.testkit.check_crashes.strace_parser import (
     format_inherited_fds_mark,
 )
 from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark
-from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, BadTrace
+from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES
+from shardkv.tools.testkit.powercut.syscalls import BadTrace
 from shardkv.tools.testkit.world.in_process_check import USE_STRICT_FALSE_HINT, CleanExit, takes_returned_flag
 
 MAX_TRACED_CHECKS = 10

@@ -25,15 +25,8 @@ from shardkv.tools.testkit.powercut.disk import (
     Write,
 )
 from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
-from shardkv.tools.testkit.powercut.recording import (
-    MMAPPED_FILE_SUFFIXES,
-    BadTrace,
-    Syscall,
-    _OpenFile,
-    _Process,
-    _RecordingBuilder,
-    parse_syscalls,
-)
+from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, OpenFile, Process, RecordingBuilder
+from shardkv.tools.testkit.powercut.syscalls import BadTrace, Syscall, parse_syscalls
 
 (
     INHERITED_FDS_MARK,
@@ -95,7 +88,7 @@ def _with_permission_mode(actions: list[Action], mode: int | None) -> list[Actio
     return [replace(one, mode=mode) if isinstance(one, NewNode) and not one.target else one for one in actions]
 
 
-class TraceParser(_RecordingBuilder):
+class TraceParser(RecordingBuilder):
     """A parser that turns the strace output of one fork into steps for the disk model.
 
     `before` is the contents of `folder` at the start, and `marks` is the descriptor to which the fork writes its marks.
@@ -104,7 +97,7 @@ class TraceParser(_RecordingBuilder):
     extra_calls: tuple[str, ...] = ("sendto", "sendmsg", "umask", "chmod", "fchmod", "fchmodat", "fchmodat2")
 
     def __init__(self, folder: Path, before: Tree, marks: int) -> None:
-        super().__init__(str(folder), None, _Process(str(folder), {marks: _OpenFile(marks=True)}, umask=_umask()))
+        super().__init__(str(folder), None, Process(str(folder), {marks: OpenFile(marks=True)}, umask=_umask()))
         self.lines: dict[int, str] = {}
         """The source line that made each system call, by the call's number."""
         self.positions: dict[int, int] = {}
@@ -136,7 +129,7 @@ class TraceParser(_RecordingBuilder):
             )
             if isinstance(content, bytes):
                 nodes[inode] = self._nodes
-                actions += self._write_actions(_OpenFile(self._nodes), 0, content)
+                actions += self._write_actions(OpenFile(self._nodes), 0, content)
         return actions
 
     def read(self, trace: Path) -> None:
@@ -185,8 +178,8 @@ class TraceParser(_RecordingBuilder):
             yield begins, call
         yield from ((True, call) for call in waiting)
 
-    def _file_of(self, write: Syscall) -> _OpenFile:
-        return self._processes.get(write.thread, self._first).files.get(write.descriptor(), _OpenFile())
+    def _file_of(self, write: Syscall) -> OpenFile:
+        return self._processes.get(write.thread, self._first).files.get(write.descriptor(), OpenFile())
 
     def _is_next_write(self, write: Syscall) -> bool:
         opened = self._file_of(write)
@@ -257,7 +250,7 @@ class TraceParser(_RecordingBuilder):
             self._mapped.add(opened.node)
 
     def _on_write(self, call: Syscall) -> list[Action]:
-        opened = self._process.files.get(call.descriptor(), _OpenFile())
+        opened = self._process.files.get(call.descriptor(), OpenFile())
         if opened.path.startswith("socket:") and opened.path not in self._output:
             self._escapes.append("sent data to a socket that the test has opened")
         if not opened.marks:
@@ -268,7 +261,7 @@ class TraceParser(_RecordingBuilder):
             self.notes.clear()
         elif text[0] == INHERITED_FDS_MARK:
             for number, path, is_kept in json.loads(text[1:]):
-                self._process.set(number, _OpenFile(path=path, marks=number == call.descriptor()), not is_kept)
+                self._process.set(number, OpenFile(path=path, marks=number == call.descriptor()), not is_kept)
                 if number in (1, 2):
                     self._output.add(path)
         elif text[0] == SOURCE_LINE_MARK:

@@ -29,7 +29,9 @@ from shardkv.tools.testkit.powercut.disk import (
     Tree,
     Write,
 )
-from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, BadTrace, read_recording, record
+from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, read_recording
+from shardkv.tools.testkit.powercut.strace import record
+from shardkv.tools.testkit.powercut.syscalls import BadTrace
 
 MAX_FOLDER_BYTES = 16 << 20
 """The maximum size of a tested program's folder, all of which is written out for each crash state."""

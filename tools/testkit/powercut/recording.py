@@ -1,23 +1,15 @@
-"""The recorder of a program's file operations: it runs the program under strace, and turns the trace into a
-`Recording`.
+"""The interpreter that turns a program's system calls into a `Recording` of its file operations.
 
 It follows all of the program's processes, and tracks the file that each descriptor refers to. Operations that the disk
 model does not support raise `BadTrace`: writes through a memory map (except to the files of `MMAPPED_FILE_SUFFIXES`) or
-`splice`, renames out of the folder, and new symbolic links (which only the parser of `check_crashes` supports). The
-calls in `REFUSED_SYSCALLS` are made to fail with ENOSYS, so that the program falls back to ordinary writes.
-
-A line of the trace is `PID name(arguments) = result`. If another thread's call came in between, it has two halves:
-`PID name(arguments <unfinished ...>` and `PID <... name resumed>rest) = result`. All strings are in hex (`-xx`), so
-that no argument contains a comma, a quote or a parenthesis.
+`splice`, renames out of the folder, and new symbolic links (which only the parser of `check_crashes` supports).
 """
 
 from __future__ import annotations
 
 import os
 import re
-import shutil
-import subprocess
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -41,107 +33,7 @@ from shardkv.tools.testkit.powercut.disk import (
     Tree,
     Write,
 )
-
-FILE_SYSCALLS = (
-    *("open", "openat", "openat2", "creat", "close", "close_range", "dup", "dup2", "dup3", "fcntl", "ioctl"),
-    *("lseek", "read", "readv", "write", "writev", "pwrite64", "pwritev", "pwritev2"),
-    *("fsync", "fdatasync", "sync", "syncfs", "mmap", "splice", "bind"),
-    *("truncate", "ftruncate", "fallocate"),
-    *("mkdir", "mkdirat", "rename", "renameat", "renameat2", "unlink", "unlinkat", "rmdir"),
-    *("link", "linkat", "symlink", "symlinkat", "chdir", "fchdir"),
-)
-PROCESS_SYSCALLS = ("clone", "clone3", "fork", "vfork", "execve", "execveat")
-SOCKET_SYSCALLS = ("accept", "accept4", "connect", "sendto", "sendmsg", "recvfrom", "recvmsg", "socket")
-REFUSED_SYSCALLS = ("sendfile", "copy_file_range", "io_uring_setup", "io_setup")
-"""Calls that write to files in ways that a trace does not show. Programs must be able to do without them."""
-
-STRACE_OPTIONS = (
-    *("-f", "-xx", "-s", str(1 << 26), "-e", "signal=none"),
-    *("-e", f"inject={','.join(REFUSED_SYSCALLS)}:error=ENOSYS"),
-)
-
-_TRACE_LINE_PATTERN = re.compile(r"(\d+) +(?:<\.\.\. (\w+) resumed>(.*)|(\w+)\((.*))", re.DOTALL)
-_CALL_RESULT_PATTERN = re.compile(r"^(.*)\)\s+= (-?\d+|0x[0-9a-f]+|\?)(?: [^\"]*)?$", re.DOTALL)
-_UNFINISHED_CALL_SUFFIX = " <unfinished ...>"
-_QUOTED_STRING_PATTERN = re.compile(r'"([^"]*)"')
-
-
-class BadTrace(Exception):
-    """Raised, with a one-line reason, if a trace cannot be parsed or the program did something that is not modelled."""
-
-
-@dataclass(slots=True)
-class Syscall:
-    """One system call from a trace. `number` is the index of the line on which it begins, and `result` is negative if
-    it failed."""
-
-    number: int
-    thread: int
-    name: str
-    arguments: str
-    result: int
-
-    def descriptor(self) -> int:
-        """Return the first argument as a file descriptor."""
-        return int(self.arguments.partition(",")[0], 0)
-
-    def strings(self) -> list[bytes]:
-        """Return all string arguments, decoded from hex, in order."""
-        return [_unhex(text) for text in _QUOTED_STRING_PATTERN.findall(self.arguments)]
-
-    def numbers_after_strings(self) -> list[int]:
-        """Return the numeric arguments that follow the last string or list."""
-        rest = re.split(r'["\]]', self.arguments)[-1]
-        return [int(text, 0) for text in re.findall(r"(?<![\w])-?\d\w*", rest)]
-
-
-def _unhex(text: str) -> bytes:
-    try:
-        return bytes.fromhex(text.replace("\\x", ""))
-    except ValueError:
-        raise BadTrace(f"a string that is not all hex: {text[:40]!r}") from None
-
-
-def parse_syscalls(lines: Iterable[str], *, failed: bool = False) -> Iterator[tuple[bool, Syscall]]:
-    """Parse strace's output, and yield `(True, call)` where a call begins and `(False, call)` where it ends.
-
-    Failed calls are skipped unless `failed` is true. Calls that never ended are skipped too, except that for an
-    unfinished write the beginning is yielded.
-    """
-    waiting: dict[str, tuple[int, str, str]] = {}
-    moments: list[tuple[bool, int]] = []
-    found: dict[int, Syscall] = {}
-    for number, line in enumerate(lines):
-        line = line.rstrip("\n")
-        match = _TRACE_LINE_PATTERN.match(line)
-        if match is None:
-            if line and not re.match(r"\d+ +(\+\+\+|---)", line):
-                raise BadTrace(f"line {number + 1} of the trace: {line[:80]!r}")
-            continue
-        pid, resumed, rest, name, arguments = match.groups()
-        if resumed:
-            began, name, before = waiting.pop(pid, (number, resumed, ""))
-            arguments = before + rest
-        else:
-            began = number
-            moments.append((True, began))
-            if arguments.endswith(_UNFINISHED_CALL_SUFFIX):
-                waiting[pid] = (began, name, arguments.removesuffix(_UNFINISHED_CALL_SUFFIX))
-                continue
-        end = _CALL_RESULT_PATTERN.match(arguments)
-        if end is None:
-            raise BadTrace(f"line {number + 1} of the trace has no result: {line[:80]!r}")
-        result = -1 if end[2] == "?" else int(end[2], 8 if name == "umask" else 0)
-        found[began] = Syscall(began, int(pid), name, end[1], result)
-        moments.append((False, began))
-    for pid, (began, name, arguments) in waiting.items():
-        if name in ("write", "writev", "pwrite64", "pwritev", "pwritev2"):  # cut off by the end: it may have written
-            size = sum(len(text) // 4 for text in _QUOTED_STRING_PATTERN.findall(arguments))
-            found[began] = Syscall(began, int(pid), name, arguments, size)
-    for begins, began in moments:
-        if began in found and (failed or found[began].result >= 0):
-            yield begins, found[began]
-
+from shardkv.tools.testkit.powercut.syscalls import BadTrace, Syscall, parse_syscalls
 
 MMAPPED_FILE_SUFFIXES = ("lock.mdb", "-shm")
 """The name suffixes of the files that LMDB and SQLite write through a memory map, and recreate after a crash."""
@@ -149,49 +41,6 @@ MMAPPED_FILE_SUFFIXES = ("lock.mdb", "-shm")
 _STDOUT_FD = 1
 _PROC_FD_PATH_PATTERN = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
 _READ_SYSCALLS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
-
-
-def strace_command(
-    trace: Path, command: Sequence[str] | int, *, sockets: bool = False, extra_calls: Sequence[str] = ()
-) -> list[str]:
-    """Return the strace command line that runs `command`, or attaches to it if it is a pid, and writes to `trace`.
-
-    `extra_calls` names additional system calls to trace. Raises `FileNotFoundError` if strace is not installed.
-    """
-    strace = shutil.which("strace")
-    if strace is None:
-        raise FileNotFoundError("strace is not installed: it records the system calls (Debian: apt-get install strace)")
-    names = (*FILE_SYSCALLS, *PROCESS_SYSCALLS, *REFUSED_SYSCALLS, *extra_calls, *(SOCKET_SYSCALLS if sockets else ()))
-    wanted = ",".join(
-        name if name[0] == "%" else f"?{name}" for name in names
-    )  # newer processors lack some, such as open
-    without_data = "readv" if sockets else "read,readv"  # what comes from a file is not needed
-    target = ["-p", str(command)] if isinstance(command, int) else ["-qq", "--seccomp-bpf", "--", *command]
-    return [strace, *STRACE_OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), *target]
-
-
-def record(
-    trace: Path,
-    command: Sequence[str],
-    timeout_s: float | None = None,
-    cwd: Path | None = None,
-    env: Mapping[str, str] | None = None,
-) -> None:
-    """Run `command` under strace until it exits, and write its system calls to `trace`.
-
-    Raises `BadTrace` if it times out or fails (with the last line of its stderr), and `FileNotFoundError` without
-    strace.
-    """
-    strace = strace_command(trace, command)
-    try:
-        ended = subprocess.run(
-            strace, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s, cwd=cwd, env=env
-        )
-    except subprocess.TimeoutExpired:
-        raise BadTrace(f"the recorded program did not end within {timeout_s:g} s") from None
-    if ended.returncode:
-        said = ended.stderr.strip().splitlines()
-        raise BadTrace(f"the recorded program failed: {said[-1] if said else f'exit code {ended.returncode}'}")
 
 
 def read_recording(trace: Path, root: Path, marks: Path | None = None, before: Tree | None = None) -> Recording:
@@ -209,10 +58,10 @@ def parse_recording(
     lines: Iterable[str], root: Path, marks: Path | None = None, before: Tree | None = None
 ) -> Recording:
     """Parse `lines` of strace output into a `Recording`. The other arguments are those of `read_recording`."""
-    first = _Process(str(Path.cwd() if before is None else root))
+    first = Process(str(Path.cwd() if before is None else root))
     if marks is None:
-        first.files[_STDOUT_FD] = _OpenFile(marks=True)
-    builder = _RecordingBuilder(str(root), None if marks is None else str(marks), first)
+        first.files[_STDOUT_FD] = OpenFile(marks=True)
+    builder = RecordingBuilder(str(root), None if marks is None else str(marks), first)
     builder.start(before or Tree({}))
     there = len(builder.steps)
     for begins, call in parse_syscalls(lines):
@@ -222,7 +71,7 @@ def parse_recording(
 
 
 @dataclass(slots=True)
-class _OpenFile:
+class OpenFile:
     """What a descriptor refers to: a file in the recorded folder (`node`), the marks file, a socket, or something
     else."""
 
@@ -236,7 +85,7 @@ class _OpenFile:
 
 
 @dataclass(slots=True)
-class _Process:
+class Process:
     """A traced process, shared by all its threads.
 
     `folder` is its working directory, `files` has its open descriptors, and `close_on_exec` lists those that are
@@ -244,15 +93,15 @@ class _Process:
     """
 
     folder: str
-    files: dict[int, _OpenFile] = field(default_factory=dict)
+    files: dict[int, OpenFile] = field(default_factory=dict)
     close_on_exec: set[int] = field(default_factory=set)
     umask: int = 0
 
-    def fork(self) -> _Process:
+    def fork(self) -> Process:
         """Return a child process that shares this process's open files."""
-        return _Process(self.folder, dict(self.files), set(self.close_on_exec), self.umask)
+        return Process(self.folder, dict(self.files), set(self.close_on_exec), self.umask)
 
-    def set(self, descriptor: int, opened: _OpenFile | None, close_on_exec: bool) -> None:
+    def set(self, descriptor: int, opened: OpenFile | None, close_on_exec: bool) -> None:
         """Make `descriptor` refer to `opened`, or stop tracking it if that is None."""
         self.close(descriptor)
         if opened is not None:
@@ -272,7 +121,7 @@ def _pwritev2_flags(call: Syscall) -> set[str]:
     return set(re.findall(r"\w+", call.arguments.rpartition(", ")[2])) if call.name == "pwritev2" else set()
 
 
-def _is_append_write(opened: _OpenFile, call: Syscall) -> bool:
+def _is_append_write(opened: OpenFile, call: Syscall) -> bool:
     flags = _pwritev2_flags(call)
     return "RWF_APPEND" in flags or (opened.append and not flags & {"RWF_NOAPPEND", "0x20"})
 
@@ -296,8 +145,10 @@ def _device_number(path: str) -> int | None:
     return None
 
 
-class _RecordingBuilder:
-    def __init__(self, root: str, marks: str | None, first: _Process) -> None:
+class RecordingBuilder:
+    """The steps of a recording of the folder `root`, built call by call. `_on_NAME` handles the system call NAME."""
+
+    def __init__(self, root: str, marks: str | None, first: Process) -> None:
         self.steps: list[Step] = []
         self.outside: set[str] = set()
         self.outside_folders: set[str] = set()  # created, or had an entry removed that the program did not create
@@ -312,9 +163,9 @@ class _RecordingBuilder:
         self._links: dict[str, str] = {}  # targets by path, of those that have no node: new ones, and those outside
         self._unnamed: dict[int, bool] = {}  # the files of O_TMPFILE, and whether each is written through memory
         self._first = first
-        self._processes: dict[int, _Process] = {}  # by thread
+        self._processes: dict[int, Process] = {}  # by thread
         self._process = first  # whose call it is
-        self._opening: dict[int, tuple[_OpenFile | None, bool]] = {}
+        self._opening: dict[int, tuple[OpenFile | None, bool]] = {}
         self._ends: dict[int, list[Action]] = {}
         self._sockets = 0
 
@@ -365,9 +216,9 @@ class _RecordingBuilder:
         """Remember the path if the call changes a file outside of the root."""
         path, name, arguments = "", call.name, call.arguments
         if name.startswith(("write", "pwrite", "ftruncate", "fallocate")):
-            path = self._process.files.get(call.descriptor(), _OpenFile()).path
+            path = self._process.files.get(call.descriptor(), OpenFile()).path
         elif name == "mmap" and "MAP_SHARED" in arguments and "PROT_WRITE" in arguments:
-            path = self._process.files.get(int(arguments.split(", ")[4]), _OpenFile()).path
+            path = self._process.files.get(int(arguments.split(", ")[4]), OpenFile()).path
         elif name.startswith(("rename", "link")):
             path = self._two_paths(call)[1]
         elif name in ("creat", "truncate") or (name.startswith("open") and re.search("O_TRUNC|O_EXCL", arguments)):
@@ -432,7 +283,7 @@ class _RecordingBuilder:
         if text.startswith("/"):
             folder = "/"
         elif base.isdigit():
-            folder = self._process.files.get(int(base), _OpenFile()).path
+            folder = self._process.files.get(int(base), OpenFile()).path
         follows = (
             call.name.startswith(("open", "creat", "truncate", "chdir", "chmod", "fchmod"))
             and "_NOFOLLOW" not in call.arguments
@@ -471,13 +322,13 @@ class _RecordingBuilder:
                 self._links[path] = "" if f"{self._root}/".startswith(f"{path}/") else str(Path(path).readlink())
         return self._links[path]
 
-    def _file_of_fd_path(self, path: str) -> _OpenFile:
-        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `_OpenFile` if it is not
+    def _file_of_fd_path(self, path: str) -> OpenFile:
+        """Return the open file that a path like /proc/self/fd/3 stands for, or an empty `OpenFile` if it is not
         known."""
         if not (match := _PROC_FD_PATH_PATTERN.fullmatch(path)):
-            return _OpenFile()
+            return OpenFile()
         process = self._processes.get(int(match[1])) if match[1].isdigit() else self._process
-        return process.files.get(int(match[2]), _OpenFile()) if process else _OpenFile()
+        return process.files.get(int(match[2]), OpenFile()) if process else OpenFile()
 
     def _is_inside(self, path: str) -> bool:
         return path.startswith(self._root + "/")
@@ -587,8 +438,8 @@ class _RecordingBuilder:
 
     _on_renameat = _on_renameat2 = _on_rename
 
-    def _all_processes(self) -> list[_Process]:
-        # Threads have ids of their own, but share one `_Process`.
+    def _all_processes(self) -> list[Process]:
+        # Threads have ids of their own, but share one `Process`.
         return list({id(process): process for process in self._processes.values()}.values())
 
     def _two_paths(self, call: Syscall) -> tuple[str, str]:
@@ -627,7 +478,7 @@ class _RecordingBuilder:
     def _on_open(self, call: Syscall) -> list[Action]:
         path = self._path(call)
         flags = call.arguments.rpartition('"')[2] if call.name != "creat" else "O_CREAT|O_WRONLY|O_TRUNC"
-        opened = _OpenFile(path=path, append="O_APPEND" in flags, synced="O_DSYNC" in flags or "O_SYNC" in flags)
+        opened = OpenFile(path=path, append="O_APPEND" in flags, synced="O_DSYNC" in flags or "O_SYNC" in flags)
         again = self._file_of_fd_path(path)
         opened.marks = path == self._marks or again.marks
         actions: list[Action] = []
@@ -728,7 +579,7 @@ class _RecordingBuilder:
 
     _on_pwritev = _on_pwritev2 = _on_pwrite64
 
-    def _write_actions(self, opened: _OpenFile, at: int, data: bytes, call: Syscall | None = None) -> list[Action]:
+    def _write_actions(self, opened: OpenFile, at: int, data: bytes, call: Syscall | None = None) -> list[Action]:
         assert opened.node is not None
         if data:
             self._sizes[opened.node] = max(self._sizes[opened.node], at + len(data))
@@ -784,13 +635,13 @@ class _RecordingBuilder:
         return [Sync(node) for node in range(self._nodes + 1)]
 
     def _on_syncfs(self, call: Syscall) -> list[Action]:
-        opened = self._process.files.get(call.descriptor(), _OpenFile())
+        opened = self._process.files.get(call.descriptor(), OpenFile())
         is_ours = opened.node is not None or _device_number(opened.path) == _device_number(self._root)
         return self._on_sync(call) if is_ours else []
 
     def _on_splice(self, call: Syscall) -> None:
         source, offset, target, *_ = call.arguments.split(", ")
-        opened = self._process.files.get(int(target), _OpenFile())
+        opened = self._process.files.get(int(target), OpenFile())
         if opened.marks or opened.node is not None:
             name = opened.path or "the standard output"
             raise BadTrace(f"{name} is not as the recording says: a trace lacks the bytes that splice has written")
@@ -801,7 +652,7 @@ class _RecordingBuilder:
 
     def _on_socket(self, call: Syscall) -> list[Action]:
         self._sockets += 1
-        self._opening[call.number] = _OpenFile(socket=self._sockets), "SOCK_CLOEXEC" in call.arguments
+        self._opening[call.number] = OpenFile(socket=self._sockets), "SOCK_CLOEXEC" in call.arguments
         return [SocketData(self._sockets, True, b"")]
 
     _on_accept = _on_accept4 = _on_socket

@@ -12,7 +12,9 @@ from click.testing import CliRunner
 from shardkv.testing import NotSimulated, check_crashes
 from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.powercut.disk import Disk, Tree
-from shardkv.tools.testkit.powercut.recording import BadTrace, read_recording, record, strace_command
+from shardkv.tools.testkit.powercut.recording import read_recording
+from shardkv.tools.testkit.powercut.strace import record, strace_command
+from shardkv.tools.testkit.powercut.syscalls import BadTrace
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")]
 IMPORTS = "import fcntl, mmap, os, socket\nfrom os import *\n"

@@ -20,7 +20,8 @@ from shardkv.tools.testkit.powercut.disk import (
     Tree,
     Write,
 )
-from shardkv.tools.testkit.powercut.recording import BadTrace, parse_recording
+from shardkv.tools.testkit.powercut.recording import parse_recording
+from shardkv.tools.testkit.powercut.syscalls import BadTrace
 
 ROOT = Path("/r")
 
