@@ -30,7 +30,7 @@ LAYERS = {
         "cluster.errors",
         "cluster.files cluster.fork_server cluster.port_locks cluster.patient_store",
         "cluster.processes cluster.remote cluster.old_keys",
-        "cluster.layout",
+        "cluster.layout cluster.situation",
         "cluster.local",
         "cluster.copied_directory cluster.cut_file cluster.traps",
         "cluster.procedures",

@@ -7,6 +7,7 @@ port_locks              keep other clusters off the ports of a test's peers
 old_keys                a cluster that begins with the keys of an embedded store, a backup or exports
 remote/                 a running cluster, as seen over the network
 layout                  `Layout`: what a new cluster consists of
+situation               what a cluster's directory shows about its state
 local                   `LocalCluster`: start, stop and change a cluster on this machine
 copied_directory        notice a copied directory
 traps                   make a peer crash at a named point

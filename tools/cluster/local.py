@@ -37,7 +37,6 @@ from shardkv.places import (
     PEER_NAME_PREFIX,
     RUN_FOLDER,
     lost_majority_advice,
-    newest_rescued_copy,
     parse_peer_name,
     settings_file,
 )
@@ -47,13 +46,11 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.shell import command
 from shardkv.store.directory import chown_new_paths_like_parent, list_non_ignored_names, sync_directory
-from shardkv.store.engine import StoreError
 from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, RESERVE_BYTES
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, ProgressCallback, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import (
     check_existing_token_and_ca_files,
-    file_ownership_hint,
     ignore_in_git,
     refuse_store_or_peer_directory,
 )
@@ -109,6 +106,7 @@ from shardkv.tools.cluster.remote.refresh import refresh_manifest, refuse_files_
 from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.tokens import wait_until_peers_know_tokens
 from shardkv.tools.cluster.remote.unfinished import ClusterSituation, pending_operator_steps, unfinished_restore_advice
+from shardkv.tools.cluster.situation import directory_situation, peer_subfolder_created_last
 from shardkv.tools.common.failure import warn
 
 CLUSTER_START_TIMEOUT_S = 60.0
@@ -210,48 +208,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         return replace(KnownPeers.of(manifest), pids={name: self.process(name).pid() for name in here}, paused=paused)
 
     def _situation(self) -> ClusterSituation:
-        """Return what the directory shows about the cluster's state. Groups are reported as down only for a
-        `shardkv up` cluster, because only its directory holds all peers."""
-        manifest, here = self.manifest, self._as_given
-        on_disk = {name: here / name for name in manifest.names() if has_data(self.folder / name)}
-        active = {gid: manifest.names(gid) for gid, group in manifest.groups.items() if group.active}
-        rescued = {name: copy for name, directory in on_disk.items() if (copy := newest_rescued_copy(directory))}
-        # A peer that runs still has its files open, and one with a rescued copy gets them back at its start.
-        stopped = [name for name in manifest.names() if manifest.local and not self.process(name).is_running()]
-        stopped = [name for name in stopped if manifest.published and name not in rescued]
-        lost = frozenset(
-            name for name in stopped if lacks_database(self.folder / name, _peer_subfolder_created_last(manifest, name))
-        )
-        failures = {name: self.process(name).failure() for name in stopped if name not in lost}
-        down = (gid for gid, names in active.items() if 2 * len(on_disk.keys() - lost & set(names)) <= len(names))
-        without_state = {
-            name for name in stopped if name not in lost and _has_lost_unrebuildable_state(self.folder / name)
-        }
-        stateless = frozenset(
-            gid for gid, names in active.items() if without_state & set(names) and set(names) <= without_state | lost
-        )
-        return ClusterSituation(
-            folder=here,
-            local=manifest.local,
-            source=manifest.source,
-            has_a_past=manifest.published,
-            members=frozenset(active.keys() - {0}),
-            groups=frozenset(active),
-            highest=max(manifest.groups),
-            down=frozenset(down if manifest.local and manifest.published else ()),
-            stateless=stateless,
-            on_disk=on_disk,
-            lost=lost,
-            with_state=frozenset(
-                name for name in lost & on_disk.keys() if not lacks_database(self.folder / name, "state")
-            ),
-            has_kvsrv=manifest.store == "kvsrv",
-            errors={name: error for name, (error, _) in failures.items() if error},
-            refused=frozenset(name for name, (_, is_early) in failures.items() if is_early),
-            rescued=rescued,
-            foreign=next(filter(None, map(file_ownership_hint, on_disk.values())), ""),
-            unstarted=() if manifest.local or manifest.groups[0].created else manifest.groups[0].incarnations,
-        )
+        return directory_situation(self.folder, self._as_given, self.manifest, self.process)
 
     @contextmanager
     def locked(self, *, there: bool = False) -> Iterator[None]:
@@ -393,7 +350,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         from shardkv.peer.raft_replica import create_peer_directory
 
         for settings in self._new_peers(manifest, gid, level):
-            if not (settings.directory / _peer_subfolder_created_last(manifest, settings.name)).exists():
+            if not (settings.directory / peer_subfolder_created_last(manifest, settings.name)).exists():
                 self.tell(f"making {settings.name}")
                 (create_peer_directory if gid else create_controller_directory)(settings)
 
@@ -403,7 +360,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         from shardkv.tools.cluster.files.stored_level import stamped_level
 
         for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
-            if (self.folder / name / _peer_subfolder_created_last(manifest, name)).exists():
+            if (self.folder / name / peer_subfolder_created_last(manifest, name)).exists():
                 return stamped_level(self.folder / name)
         return FIRST_LEVEL if manifest.published else HIGHEST_LEVEL
 
@@ -522,7 +479,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                     self._note_started(report, starting)
                     # A peer without its log is about to end, and only then counts as lost.
                     while any(
-                        lacks_database(self.folder / name, _peer_subfolder_created_last(manifest, name))
+                        lacks_database(self.folder / name, peer_subfolder_created_last(manifest, name))
                         for name in starting
                     ):
                         await trio.sleep(POLL_INTERVAL_S)
@@ -540,7 +497,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         for name in situation.lost & situation.on_disk.keys() & report.troubles.keys():
             if self._gid_and_peer(name)[0] in situation.down:
                 report.troubles[name] = (
-                    f"{name}: {self.folder / name / _peer_subfolder_created_last(manifest, name)}/ is missing or empty"
+                    f"{name}: {self.folder / name / peer_subfolder_created_last(manifest, name)}/ is missing or empty"
                 )
 
     def _note_started(self, report: UpReport, starting: set[str]) -> None:
@@ -885,23 +842,6 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Fetch the status of the peer `name`, or return None if it does not answer."""
         async with open_rpc_client(self.manifest.cluster, self.manifest.token) as rpc:
             return await peer_status(rpc, self.address(name))
-
-
-def _peer_subfolder_created_last(manifest: Manifest, name: str) -> str:
-    """Return the subfolder of the peer's directory that is created last, and without which it never starts: "state" for
-    a kvsrv, or else "log"."""
-    return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
-
-
-def _has_lost_unrebuildable_state(directory: Path) -> bool:
-    """Return whether a stopped peer has certainly lost its state, and cannot rebuild it from its log."""
-    if not lacks_database(directory, "state"):
-        return False
-    from shardkv.tools.cluster.files.stored_level import is_log_compacted
-
-    with suppress(StoreError):  # the peer's start says what is wrong with its log
-        return is_log_compacted(directory)
-    return False
 
 
 def _first_config_group_addresses(manifest: Manifest) -> dict[int, tuple[str, ...]]:
