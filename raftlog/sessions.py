@@ -313,7 +313,7 @@ class Sessions:
 
     def verdict(self, op: Operation) -> StoredReply | SessionRefusal | None:
         """Return what `apply` would do with `op` now: a `StoredReply`, a refusal, or None if it would be applied (see
-        `judge_operation`). Unlike `preview_operation_outcome`, this needs no `settle` first."""
+        `judge_operation`). It needs no `settle` first."""
         scope = self._machine.scope(self._txn, op.command) if op.client else None
         if scope is None:
             return None
@@ -427,17 +427,6 @@ def judge_operation(found: Counters, session: Session | None, op: Operation) -> 
     if op.seq >= acked_below + MAX_UNACKED_OPERATIONS:
         return SessionRefusal.WINDOW_FULL
     return None
-
-
-def preview_operation_outcome(txn: ReadTxn, scope: bytes, op: Operation) -> StoredReply | SessionRefusal | None:
-    """Return what would happen to `op` in `scope` now: a `StoredReply` with the old reply, a refusal, or None if it
-    would be applied (see `judge_operation`). Changes nothing."""
-    key = scope + u64(op.client)
-    payload = txn.get(SESSIONS_TABLE, key)
-    found = judge_operation(counters(txn, scope), None if payload is None else _decode_stored_session(key, payload), op)
-    if isinstance(found, StoredReply) and isinstance(found.reply, int):
-        return StoredReply(_read_reply(txn, key, op.seq))
-    return found
 
 
 def _put_reply(txn: WriteTxn, key: bytes, seq: int, reply: bytes, counted: Counters) -> None:

@@ -5,7 +5,7 @@
 
 Absent, frozen and deleted are the *dead* states. An *event* is a request of a controller. It carries `num`, the number
 of the configuration that wants it. The shard's record keeps the greatest `num` that has changed it. `TRANSITION_TABLE`
-gives the action for each state, event, and relation between the two numbers. `format_transitions` prints the table.
+gives the action for each state, event, and relation between the two numbers.
 
 The rules behind the table:
 
@@ -207,26 +207,6 @@ def compare_config_nums(num: int, stored: int) -> ConfigNumComparison:
     if num == stored:
         return ConfigNumComparison.SAME
     return ConfigNumComparison.LOWER if num < stored else ConfigNumComparison.HIGHER
-
-
-def format_transitions() -> str:
-    """Return `TRANSITION_TABLE` as text, with a row for each state and relation, and a column for each event."""
-    heads = ["state", "num", *(event.name.lower() for event in Event)]
-    lines = [heads]
-    for state in State:
-        for comparison in ConfigNumComparison:
-            if (state, Event.FREEZE, comparison) in TRANSITION_TABLE:
-                lines.append(
-                    [
-                        state.name.lower(),
-                        comparison.value,
-                        *(TRANSITION_TABLE[state, event, comparison].value for event in Event),
-                    ]
-                )
-    widths = [max(len(line[column]) for line in lines) for column in range(len(heads))]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in lines
-    )
 
 
 # --- the record ------------------------------------------------------------------------------------------------------

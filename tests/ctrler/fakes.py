@@ -61,7 +61,7 @@ class Hooks:
 
 
 class SinglePeerGroup:
-    """The controllers' group: a `ReplicatedStateMachine` of one peer, and its `Level`."""
+    """The controllers' group: a `ReplicatedStateMachine` of one peer, and its feature level."""
 
     def __init__(self, level: int) -> None:
         self.box = Box(KvMachine())

@@ -85,6 +85,14 @@ def test_a_peer_that_has_just_started_drops_the_same_replies_as_one_that_has_cou
         assert list(steady.scan(sessions.SESSIONS_TABLE)) == list(restarted.scan(sessions.SESSIONS_TABLE))
 
 
+def repeated_reply(txn, scope, op):
+    """The reply that `scope` has stored for `op`. Nothing is changed."""
+    machine = Talker()
+    machine.scope = lambda txn, command: scope
+    (reply,) = Sessions(machine, txn).verdict(op)
+    return sessions._read_reply(txn, scope + op.client.to_bytes(8), op.seq) if isinstance(reply, int) else reply
+
+
 @pytest.mark.parametrize(
     ("size", "rows"), [(sessions.MAX_INLINE_REPLY_BYTES, 1), (sessions.MAX_INLINE_REPLY_BYTES + 1, 2)]
 )
@@ -94,7 +102,7 @@ def test_a_long_reply_has_a_row_of_its_own_until_it_is_acknowledged_and_moves_wi
         apply_operation(machine, txn, first, at(2))
         exported = list(export_sessions(txn, SCOPE))
         sessions.import_sessions(txn, b"moved", exported)
-        assert len(exported) == rows and sessions.preview_operation_outcome(txn, b"moved", first) == (bytes(size),)
+        assert len(exported) == rows and repeated_reply(txn, b"moved", first) == bytes(size)
         assert recount_sessions(txn, b"moved") == (1, counters(txn, b"moved").hash) == (1, counters(txn, SCOPE).hash)
         apply_operation(machine, txn, Operation(7, 2, 2, 0, b"1"), at(2))
         assert kept_bytes(txn) == 0 and recount_sessions(txn, SCOPE) == (1, counters(txn, SCOPE).hash)
@@ -144,7 +152,7 @@ def test_a_session_is_read_again_if_its_row_has_changed_and_counted_only_if_it_i
         books = Sessions(machine, txn)
         books.apply(first, at(2))
         books.settle()
-        assert sessions.preview_operation_outcome(txn, SCOPE, second) is None
+        assert Sessions(machine, txn).verdict(second) is None
         apply_operation(machine, txn, second, at(2))
         assert (books.apply(second, at(2)), machine.applied) == (bytes(2), 2)
         txn.put(sessions.SESSIONS_TABLE, SCOPE + sessions.last_exported_row_name(txn, SCOPE), b"cut off")

@@ -17,14 +17,12 @@ from importlib import import_module
 from inspect import iscoroutinefunction
 from math import inf
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
 from shardkv.tools.cluster.processes import POLL_S, ProcessError, is_listening, last_line
 from shardkv.tools.testkit.history.search import Model
-
-T = TypeVar("T")
 
 LISTEN_TIMEOUT_S = 30.0
 """How long a server may take until it listens."""

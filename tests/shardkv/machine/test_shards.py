@@ -18,7 +18,6 @@ from shardkv.machine.shards import (
     copy_restart_count,
     decode_record,
     encode_record,
-    format_transitions,
     incarnation_for_copy,
 )
 from shardkv.raftlog.codec import loads
@@ -169,6 +168,26 @@ def test_the_machine_does_what_the_table_says(state: State, event: Event, how: C
 def record_of(box: Box) -> ShardRecord:
     with box.engine.read() as txn:
         return box.machine.record(txn, 0)
+
+
+def format_transitions() -> str:
+    """Return `TRANSITION_TABLE` as text, with a row for each state and relation, and a column for each event."""
+    heads = ["state", "num", *(event.name.lower() for event in Event)]
+    lines = [heads]
+    for state in State:
+        for comparison in ConfigNumComparison:
+            if (state, Event.FREEZE, comparison) in TRANSITION_TABLE:
+                lines.append(
+                    [
+                        state.name.lower(),
+                        comparison.value,
+                        *(TRANSITION_TABLE[state, event, comparison].value for event in Event),
+                    ]
+                )
+    widths = [max(len(line[column]) for line in lines) for column in range(len(heads))]
+    return "\n".join(
+        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in lines
+    )
 
 
 def test_the_drawing_has_every_cell() -> None:

@@ -194,18 +194,6 @@ def dirs_and_connect_arguments(command: Callable[..., None]) -> Callable[..., No
     return with_paths
 
 
-def expanded_peer_dirs_arguments(command: Callable[..., None]) -> Callable[..., None]:
-    """Add DIR... and --connect to `command` like `dirs_and_connect_arguments`, but expand a cluster's directory into
-    the directories of its peers. Skipped directories are named on standard error."""
-
-    @dirs_and_connect_arguments
-    @wraps(command)
-    def with_places(directories: list[Path], **rest: Any) -> None:
-        command(directories=expand_to_peers(directories), **rest)
-
-    return with_places
-
-
 def expand_to_peers(given: list[Path], *, reads_old: bool = False) -> list[Path]:
     """Return the paths in `given`, with each cluster directory replaced by its peers' directories. Warn about
     directories that are missing or skipped.

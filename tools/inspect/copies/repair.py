@@ -466,7 +466,7 @@ def _write_repaired_peer(
         rows: Iterator[Record] = _state_records_to_keep(state) if plan.state else iter(())
         create_lmdb_environment(made, state.stamp, state.engine.tables, rows, None if plan.state else init_empty_state)
         findings = verify_peer(made).findings
-        # NO_STATE is an empty state beside a compacted log. "drop-state" intends that: the group sends a snapshot.
+        # An empty state beside a compacted log is what "drop-state" intends: the group sends a snapshot.
         if findings and not (plan.way == "drop-state" and findings == [EMPTY_STATE_FINDING_TEXT]):
             raise CannotOpen(f"the result would be damaged: {findings[0]}")
         with chown_new_paths_like_parent(made / REPAIR_SUMMARY_FILE):
