@@ -219,7 +219,7 @@ def recount_sessions(txn: ReadTxn, scope: bytes) -> tuple[int, int]:
     for key, payload in txn.scan(SESSIONS_TABLE, scope + b"\0", prefix_stop(scope)):
         name = key[len(scope) :]
         if len(name) == _CLIENT_ID_BYTES:
-            _decode_stored_session(key, payload)
+            decode_stored_session(key, payload)
             number += 1
         total = (total + _session_hash(name, payload)) & _HASH_SUM_MASK
     return number, total
@@ -357,7 +357,7 @@ class Sessions:
         self._read_bytes += len(payload)
         row = self._known.get(key)
         if row is None or row.payload != payload:
-            row = _CachedSession(_decode_stored_session(key, payload), payload, _session_hash(key[-8:], payload))
+            row = _CachedSession(decode_stored_session(key, payload), payload, _session_hash(key[-8:], payload))
         return row
 
     def _begin(self, scope: bytes, key: bytes, counted: Counters) -> _CachedSession:
@@ -455,7 +455,7 @@ def _scan_long_reply_sizes(txn: ReadTxn, scope: bytes) -> Iterator[tuple[int, by
     replies themselves are not read."""
     for name, _ in txn.scan(SESSION_ORDER_TABLE, scope, prefix_stop(scope)):
         key = scope + name[-_CLIENT_ID_BYTES:]
-        session = _decode_stored_session(key, txn.get(SESSIONS_TABLE, key) or b"")
+        session = decode_stored_session(key, txn.get(SESSIONS_TABLE, key) or b"")
         for seq, size in session.long_replies():
             yield session.last_tick, key, seq, size
 
@@ -474,7 +474,7 @@ def _evict_lru_session(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
         client = key[len(scope) + 8 :]
         payload = txn.get(SESSIONS_TABLE, scope + client)
         assert payload is not None, f"client {client.hex()} of scope {scope.hex()} has an order and no session"
-        session = _decode_stored_session(scope + client, payload)
+        session = decode_stored_session(scope + client, payload)
         last_tick = session.last_tick
         txn.delete(SESSION_ORDER_TABLE, key)
         if u64(last_tick) == key[len(scope) : len(scope) + 8]:
@@ -487,7 +487,8 @@ def _evict_lru_session(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
         txn.put(SESSION_ORDER_TABLE, scope + u64(last_tick) + client, b"")
 
 
-def _decode_stored_session(key: bytes, payload: bytes) -> Session:
+def decode_stored_session(key: bytes, payload: bytes) -> Session:
+    """Decode the session in the row `key`. Raises `CorruptRecord`."""
     try:
         return decode_session(payload)
     except BadSession as error:

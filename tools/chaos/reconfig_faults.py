@@ -127,7 +127,7 @@ async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list
             return [leader]
         await clear_failpoints(arena, leader, where)
     # This is also reached if the failpoint did not trigger in time. All controllers are killed then.
-    if not await _wait_for_change_to_start(arena, leader):
+    if not await _wait_for_change_to_start(arena):
         raise FaultSkipped("no change came about")
     # A peer writes its state up to about a second after its log. So usually wait longer than that, to kill it with the
     # change in its stored state.
@@ -138,7 +138,7 @@ async def _kill_controllers(arena: Arena, rng: Random, names: list[str]) -> list
     return list(victims)
 
 
-async def _wait_for_change_to_start(arena: Arena, leader: str) -> bool:
+async def _wait_for_change_to_start(arena: Arena) -> bool:
     """Wait up to 5 s until a configuration change is running, and return whether one is."""
     client = unproxied_controller_client(arena)
     with trio.move_on_after(5.0):

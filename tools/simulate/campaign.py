@@ -63,13 +63,12 @@ def run_campaign(
     jobs: int = 1,
     executor: Executor | None = None,
     until: float | None = None,
-    stop_at: int | None = None,
     invariants: bool = True,
     compare_every: int = DETERMINISM_CHECK_EVERY,
     on_outcome: Callable[[SeedOutcome], None] = lambda outcome: None,
 ) -> CampaignReport:
-    """Run all `seeds` and return the totals. Stop early at the time `until` (of `time.monotonic`), or when `stop_at`
-    seeds have failed. `on_outcome` is called with each outcome.
+    """Run all `seeds` and return the totals. Stop early at the time `until` (of `time.monotonic`).
+    `on_outcome` is called with each outcome.
 
     `jobs` seeds run at the same time, in processes of this machine or on `executor`. Each of its workers must be a
     process that runs one seed at a time. The executor stays open.
@@ -80,11 +79,7 @@ def run_campaign(
         work = partial(run_seed, invariants=invariants)
         running: set[Future[SeedOutcome]] = set()
 
-        def over() -> bool:
-            late = until is not None and time.monotonic() >= until
-            return late or (stop_at is not None and len(report.failures) >= stop_at)
-
-        while not over():
+        while until is None or time.monotonic() < until:
             # `seeds` may be endless, so submit only enough to keep every worker busy.
             while len(running) < 2 * jobs and (seed := next(seeds, None)) is not None:
                 running.add(workers.submit(work, seed))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.places import parse_peer_name
-from shardkv.store.directory import list_non_ignored_names
+from shardkv.tools.inspect.cluster.discovery import is_empty_folder
 from shardkv.tools.inspect.cluster.group_history import TAIL_ENTRIES_TO_COMPARE, GroupHistory, first_kept_index
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, ask_or_empty
@@ -50,7 +50,7 @@ def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
     gid = survey.get("gid", named[0] if named else None)
     is_foreign = bool(survey) and all(survey["cluster"] != head.cluster for head in peers.heads.values())
     # Controllers store no keys.
-    if gid == 0 or is_foreign or _is_empty(place):
+    if gid == 0 or is_foreign or is_empty_folder(place):
         return OldDiskWrites(place, gid, [])
     if not survey.get("shape") or gid not in peers.gids or not peers.group(gid).shapes:
         return OldDiskWrites(place, gid, None)
@@ -63,13 +63,6 @@ def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
     shared = _last_shared_index(place, old, group, kept_from)
     unshared = [] if shared >= old.last.index else _writes_between(place, shared, old.last.index, peers.shards)
     return OldDiskWrites(place, gid, unshared, extends_past)
-
-
-def _is_empty(place: Path) -> bool:
-    try:
-        return not list_non_ignored_names(place)
-    except OSError:
-        return False
 
 
 def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_from: int) -> int:

@@ -142,7 +142,7 @@ class _ScopeBuilder:
         """Record a cluster's old disks in `aside` and its lost disks in `lost`, and return the remaining `peers`."""
         peers = [peer for peer in peers if not any(_is_being_created(peer, folder) for folder in folders)]
         self.aside += [peer for peer in peers if peer.name.endswith((REPLACED_PEER_SUFFIX, REMOVED_PEER_SUFFIX))]
-        lost = set(filter(_is_empty, peers))
+        lost = set(filter(is_empty_folder, peers))
         for folder in folders:
             lost.update(_absent_peer_directories(folder))
         self.lost += sorted(lost.difference(self.aside))
@@ -328,7 +328,8 @@ def _has_peer_name(path: Path) -> bool:
     return parse_peer_name(path.name) is not None and is_folder(path)
 
 
-def _is_empty(path: Path) -> bool:
+def is_empty_folder(path: Path) -> bool:
+    """Return whether `path` is a folder without any file that counts."""
     try:
         return not list_non_ignored_names(path)
     except OSError:  # what cannot be listed is not known to be lost

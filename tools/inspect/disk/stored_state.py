@@ -24,12 +24,11 @@ from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
 from shardkv.raftlog.sessions import (
     SESSIONS_TABLE,
-    BadSession,
     Session,
     Sessions,
     StoredReply,
     counters,
-    decode_session,
+    decode_stored_session,
     recount_sessions,
 )
 from shardkv.raftlog.storage import (
@@ -44,7 +43,7 @@ from shardkv.raftlog.storage import (
     read_snapshot_install_intent,
 )
 from shardkv.raftlog.types import FIRST_LEVEL, ZERO_LOG_ID, Entry, EntryKind, LogId
-from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
+from shardkv.store.engine import ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, ReadableEngine
 from shardkv.store.records import prefix_stop, u64
 from shardkv.tools.inspect.disk.entry_json import to_json_value
@@ -518,7 +517,7 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
 
 
 def _session_row(key: bytes, payload: bytes) -> Row:
-    found = _decode_session(key, payload)
+    found = decode_stored_session(key, payload)
     return {
         "last_tick": found.last_tick,
         "acked_below": found.acked_below,
@@ -546,14 +545,7 @@ def session_of(txn: ReadTxn, scope: bytes, client: int) -> Session | None:
     """Return the session of a client, None if it has none. Raises `CorruptRecord`."""
     key = scope + u64(client)
     payload = txn.get(SESSIONS_TABLE, key)
-    return None if payload is None else _decode_session(key, payload)
-
-
-def _decode_session(key: bytes, payload: bytes) -> Session:
-    try:
-        return decode_session(payload)
-    except BadSession as error:
-        raise CorruptRecord(SESSIONS_TABLE, key, str(error)) from error
+    return None if payload is None else decode_stored_session(key, payload)
 
 
 # --- rows against their records ---------------------------------------------------------------------------------------

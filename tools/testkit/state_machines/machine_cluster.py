@@ -73,15 +73,13 @@ class LocalMachineCluster(LocalCluster):
         """Do nothing: without controllers, there is no list of tokens."""
 
 
-async def compare_state_hashes(
-    rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = CATCH_UP_TIMEOUT_S
-) -> str:
+async def compare_state_hashes(rpc: RpcClient, addresses: Mapping[str, str]) -> str:
     """Wait until all peers have applied the same commands, and compare their state hashes.
 
-    Return "" if they are equal, or a description of the mismatch or of the timeout after `limit_s`.
+    Return "" if they are equal, or a description of the mismatch or of the timeout after `CATCH_UP_TIMEOUT_S`.
     """
     statuses: dict[str, PeerStatus] = {}
-    with trio.move_on_after(limit_s):
+    with trio.move_on_after(CATCH_UP_TIMEOUT_S):
         while True:
             statuses = await peer_statuses(rpc, addresses, 1.0)
             if len(statuses) == len(addresses) and len({str(s["applied"]) for s in statuses.values()}) == 1:
@@ -90,7 +88,7 @@ async def compare_state_hashes(
                 return "" if same else f"peers that have applied the same commands have different states: {hashes}"
             await trio.sleep(0.05)
     applied = {name: status["applied"] for name, status in statuses.items()}
-    return f"{limit_s:.0f} s after the last command, not all peers have applied it: {applied}"
+    return f"{CATCH_UP_TIMEOUT_S:.0f} s after the last command, not all peers have applied it: {applied}"
 
 
 @explain_wrong_loop
