@@ -1,5 +1,5 @@
-"""A pickle names modules, classes and attributes, private ones too. What 0.10.0 has pickled must still load and
-work."""
+"""A pickle names modules, classes and attributes, private ones too. What 0.10.0 and 1.0.0 have pickled must still
+load and work."""
 
 import pickle
 import re
@@ -14,16 +14,17 @@ import shardkv
 from shardkv import disks
 from tests.tools.installed import install_release, made_once
 
-RELEASE = "e416081"
+RELEASES = {"0.10.0": "e416081", "1.0.0": "796c340"}
 SURFACE = Path(__file__).parents[1] / "surface/surface.txt"
 
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.system]
 
 
-@pytest.fixture
-def pickled_by_release(tmp_path_factory, tmp_path):
+@pytest.fixture(params=RELEASES)
+def pickled_by_release(request, tmp_path_factory, tmp_path):
     """A function that runs a program with the release, and returns its variable `result` through a pickle."""
-    python = made_once(tmp_path_factory, RELEASE, lambda folder: install_release(folder, RELEASE)) / "bin/python"
+    commit = RELEASES[request.param]
+    python = made_once(tmp_path_factory, commit, lambda folder: install_release(folder, commit)) / "bin/python"
 
     def run(program):
         program = f"import pickle, sys, shardkv\n{program}\nsys.stdout.buffer.write(pickle.dumps(result))"
