@@ -32,7 +32,7 @@ LAYERS = {
         "cluster.processes cluster.remote cluster.old_keys",
         "cluster.layout cluster.situation",
         "cluster.local",
-        "cluster.copied_directory cluster.cut_file cluster.traps",
+        "cluster.copied_directory cluster.cut_file cluster.traps cluster.peer_failures",
         "cluster.procedures",
         "testkit.history cluster.__init__",
         "inspect testkit.powercut proxy",

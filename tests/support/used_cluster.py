@@ -36,6 +36,7 @@ from shardkv.tools.cluster import processes
 from shardkv.tools.cluster.files.token_files import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.peer_failures import peer_deaths
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from tests.support.clusters import clients
@@ -183,7 +184,7 @@ async def _main(folder: Path) -> None:
     finally:
         with trio.CancelScope(shield=True):
             await cluster.kill_all()
-    assert not cluster.deaths(), cluster.deaths()
+    assert not peer_deaths(cluster), peer_deaths(cluster)
     for ballast in list(folder.rglob("ballast")):  # 16 MiB of reserved space for each peer; a start creates it again
         ballast.unlink()
     (folder / VALUES_FILE).write_text(json.dumps(history.values))

@@ -24,6 +24,7 @@ from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.cluster.files.settings import Manifest, set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.peer_failures import peer_damage
 from shardkv.tools.cluster.processes import child_environment
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.inspect.cluster import reader_client
@@ -129,7 +130,7 @@ class ShardkvSystem(System):
 
     async def check(self) -> list[str]:
         """Stop the peers, check their disks with the tools of `shardkv inspect`, and return a line for each problem."""
-        wrong = await self.cluster.damage()  # any damage is a finding, because no fault corrupts synced data
+        wrong = await peer_damage(self.cluster)  # any damage is a finding, because no fault corrupts synced data
         await self.cluster.down()
         self.checked, found = await trio.to_thread.run_sync(check_peer_disks, self.cluster)
         return wrong + found

@@ -13,6 +13,7 @@ from shardkv.raftlog.machine import StateMachine
 from shardkv.tools.chaos.cluster import ChaosCluster, ShardkvSystem
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.peer_failures import peer_damage
 from shardkv.tools.testkit.state_machines.machine_cluster import LocalMachineCluster, compare_state_hashes
 
 
@@ -33,7 +34,7 @@ class UserStateMachineSystem(ShardkvSystem):
 
     async def check(self) -> list[str]:
         """Wait until all peers have applied the same commands, and compare their state hashes. Then end them."""
-        wrong = await self.cluster.damage()
+        wrong = await peer_damage(self.cluster)
         if differ := await compare_state_hashes(self.rpc, self.cluster.addresses()):
             wrong.append(differ)
         else:

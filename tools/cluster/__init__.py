@@ -9,6 +9,7 @@ remote/                 a running cluster, as seen over the network
 layout                  `Layout`: what a new cluster consists of
 situation               what a cluster's directory shows about its state
 local                   `LocalCluster`: start, stop and change a cluster on this machine
+peer_failures           the deaths, damage and failed requests of its peers
 copied_directory        notice a copied directory
 traps                   make a peer crash at a named point
 cut_file                cuts between the peers of a test

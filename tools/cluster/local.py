@@ -17,7 +17,6 @@ import fcntl
 import os
 import shutil
 import signal
-import time
 from abc import ABCMeta
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
@@ -27,7 +26,6 @@ from pathlib import Path
 import trio
 
 from shardkv.errors import Maybe, Unavailable
-from shardkv.failures import REQUEST_BUG_LOG_PREFIX
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
 from shardkv.peer.tokens import TOKEN_LIST_FILE as STORED_TOKENS
@@ -78,7 +76,6 @@ from shardkv.tools.cluster.processes import (
     has_data,
     is_vacant,
     lacks_database,
-    last_error,
     take_lock,
 )
 from shardkv.tools.cluster.remote.changes import (
@@ -121,8 +118,6 @@ of its longest election timeouts, and only the peer's own file says how long tho
 
 SHARD_DELETION_TIMEOUT_S = 3.0
 """How long a group that has left may take to delete its shards before its peers are stopped."""
-TRACEBACK_WRITE_WAIT_S = 2.0
-"""How long a peer that is dying of an exception may take to write its traceback."""
 
 DIRECTORY_LOCK_TIMEOUT_S = 15.0
 """How long a command waits for another one that starts or stops peers."""
@@ -644,41 +639,6 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             elif address in known.paused:
                 row["state"] = "paused"
             found.append(row)
-        return found
-
-    def deaths(self) -> list[str]:
-        """Return one line for each error with which a peer has exited since it was created. A kill is not an error.
-        Only the peers that this object has used are covered."""
-        found = []
-        for name, process in sorted(self.processes.items()):
-            for event in process.events(0):
-                if event.get("event") == "error":
-                    found.append(f"{name} died of its own error: {str(event.get('text')).removeprefix(f'{name}: ')}")
-            text = process.log_file.read_text(errors="replace") if process.log_file.exists() else ""
-            if "Traceback (most recent call last)" in text:  # tidy: Python's words
-                until = time.monotonic() + TRACEBACK_WRITE_WAIT_S
-                while process.is_running() and time.monotonic() < until:
-                    time.sleep(0.02)  # it is still writing them
-                text = process.log_file.read_text(errors="replace")
-                found.append(f"{name} died of a defect: {last_error(text)}; the traceback is in {process.log_file}")
-        return found
-
-    def _failed_requests(self) -> list[str]:
-        """Return the distinct lines, sorted, for the requests that a peer has logged as failed by a bug that the peer
-        survived (`shardkv.failures`)."""
-        said = ((name, str(e.get("text"))) for name, process in self.processes.items() for e in process.events(0))
-        return sorted({f"{name}: {text}" for name, text in said if text.startswith(REQUEST_BUG_LOG_PREFIX)})
-
-    async def damage(self) -> list[str]:
-        """Return one line for each damage that a peer found on its disk, and for each request that failed because of a
-        bug."""
-        found = self._failed_requests()
-        for peer in await self.status():
-            name, scrubbed = peer["name"], peer["scrub"]["found"] if "scrub" in peer else 0
-            events = self.process(name).events(0)
-            found += [f"{name} had to repair its disk: {e.get('text')}" for e in events if e.get("event") == "repaired"]
-            if scrubbed:
-                found.append(f"{name} found {scrubbed} damaged records on its disk")
         return found
 
     # --- one peer ----------------------------------------------------------------------------------------------------

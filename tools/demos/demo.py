@@ -44,6 +44,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.peer_failures import peer_damage, peer_deaths
 from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_statuses
 from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.page import Card
@@ -156,7 +157,7 @@ async def demo_cluster(folder: Path, layout: Layout, tell: StepReporter, outcome
     finally:
         with trio.CancelScope(shield=True):
             await cluster.kill_all()
-        outcome.findings += cluster.deaths()
+        outcome.findings += peer_deaths(cluster)
 
 
 def demo_value_for_key(number: int) -> bytes:
@@ -204,7 +205,7 @@ async def run_demo(
                 raise DemoFailed(f"group 1 must own all shards at the beginning: {shards}")
             tell(f"In configuration {first.num}, group 1 has all {len(shards)} shards.")
             await (_kvsrv_scenario if store == "kvsrv" else _raft_scenario)(demo)
-            outcome.findings += await demo.cluster.damage()
+            outcome.findings += await peer_damage(demo.cluster)
             await demo.cluster.down()
         _verify_disks(folder, outcome, tell)
         outcome.passed = not outcome.findings and outcome.recovered

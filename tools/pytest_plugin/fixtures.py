@@ -67,6 +67,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     """Starts clusters of real processes: `async with shardkv_cluster(groups=1) as
     cluster`, or `with` in a test without `async`. All processes end with the test, also if it fails. With
     `machine=Counter` the peers run your own state machine, and the cluster is a `ProcessGroup`."""
+    from shardkv.tools.cluster.peer_failures import failed_request_lines
     from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
     made: list[ProcessCluster] = []
@@ -92,7 +93,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     yield make
     for cluster in made:
         cluster.end()
-    if failed := [line for cluster in made for line in cluster._local._failed_requests()]:
+    if failed := [line for cluster in made for line in failed_request_lines(cluster._local)]:
         pytest.fail("\n".join(failed), pytrace=False)
 
 

@@ -24,6 +24,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster, UpReport
+from shardkv.tools.cluster.peer_failures import peer_deaths
 from shardkv.tools.cluster.procedures import replacement
 from shardkv.tools.cluster.procedures.member_change import MemberChange
 from shardkv.tools.cluster.procedures.members import _quorum_warning_without_peer, add_peer, remove_peer
@@ -344,7 +345,7 @@ def test_controllers_go_from_3_to_5_to_7_to_3_under_load_and_kills(cluster: Loca
     trio.run(play)
     assert voters(cluster, 0) == (3, 4, 5) and len(kills) >= 3
     assert judge_history(history.ops).verdict == "ok"
-    assert not cluster.deaths()
+    assert not peer_deaths(cluster)
     trio.run(cluster.down)
     verdict = judge([cluster.folder])
     assert verdict.result == "fine", verdict.findings

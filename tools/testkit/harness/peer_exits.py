@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from shardkv.tools.cluster.local import TRACEBACK_WRITE_WAIT_S
+from shardkv.tools.cluster.peer_failures import TRACEBACK_WRITE_WAIT_S
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _parse_event, last_error
 from shardkv.tools.inspect.cluster.event_log import TRACEBACK_HEADER
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_STOPPED, format_crash_reason

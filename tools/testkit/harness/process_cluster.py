@@ -39,6 +39,7 @@ from shardkv.tools.cluster.files.settings import set_token_env_for_new_clusters
 from shardkv.tools.cluster.fork_server import get_or_start_fork_server
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import CLUSTER_START_TIMEOUT_S, EXIT_AFTER_SIGNAL_TIMEOUT_S, LocalCluster, UpReport
+from shardkv.tools.cluster.peer_failures import peer_deaths
 from shardkv.tools.cluster.port_locks import PortLocks
 from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
@@ -425,7 +426,7 @@ class ProcessCluster(Cluster):
         self._audit.results().check()
 
     def _log_lines(self) -> list[str]:
-        return [*self._local.deaths(), f"logs of the processes: {self.folder / 'logs'}"]
+        return [*peer_deaths(self._local), f"logs of the processes: {self.folder / 'logs'}"]
 
     async def __aenter__(self) -> Self:
         await self._begin()

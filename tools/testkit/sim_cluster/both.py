@@ -19,6 +19,7 @@ from shardkv.config import NSHARDS
 from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.peer_failures import failed_request_lines
 from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
@@ -160,7 +161,7 @@ class ClusterFactory:
         if not isinstance(self._cluster, ProcessCluster):
             return []
         self._cluster.end()
-        return self._cluster._local._failed_requests()
+        return failed_request_lines(self._cluster._local)
 
     @cached_property
     def _kept_disks(self) -> Path:

@@ -24,6 +24,7 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.peer_failures import peer_deaths
 from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.legacy.names import child_options_for_old_imports
@@ -135,5 +136,5 @@ class ProcessGroup(ProcessCluster):
         raise ClusterError(f"{name} runs your own state machine, so it cannot be removed")
 
     def _check_no_peer_died(self) -> None:
-        if deaths := self._local.deaths():
+        if deaths := peer_deaths(self._local):
             raise ClusterError("; ".join(deaths))
