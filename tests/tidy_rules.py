@@ -92,6 +92,7 @@ STAND_ALONE = (
     "shardkv.tools.common.progress_line",
     "shardkv.tools.common.scheduler",
     "shardkv.tools.common.user_code",
+    "shardkv.tools.common.words",
     "shardkv.tools.testkit.powercut.disk",
     "shardkv.tools.testkit.powercut.rules",
 )

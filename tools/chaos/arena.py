@@ -18,7 +18,7 @@ from shardkv.errors import flatten_exception_group
 from shardkv.tools.chaos.places import Place, SmallDisk
 from shardkv.tools.chaos.system import Member, Process, System, call_user_function
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.inspect.text.formatting import pluralize
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.proxy import Proxy
 
 CLIENT_HOST = "client"

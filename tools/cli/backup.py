@@ -236,7 +236,8 @@ def _warn_of_missing_shards(totals: Totals) -> None:
 def format_totals(totals: Totals) -> str:
     """Return a one-line summary of a backup: its numbers of keys and shards, any missing shards, its start time and its
     size."""
-    from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, pluralize
+    from shardkv.tools.common.words import pluralize
+    from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 
     header = totals.header
     what = f"in {pluralize(header.shards, 'shard')}" if header.cluster else "of a folder"

@@ -14,16 +14,11 @@ from shardkv.tools.cli.common import print_json
 from shardkv.tools.cli.inspect.commands import print_rows
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, warn
 from shardkv.tools.common.json_rows import text_or_base64_field
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.point_in_time.backup_diff import KeyChange, KeyChangeKind, compare_backups
 from shardkv.tools.inspect.point_in_time.cluster_state import KeyAt, cluster_at
-from shardkv.tools.inspect.text.formatting import (
-    Row,
-    escape_unprintable,
-    format_noun_with_numbers,
-    pluralize,
-    quote_bytes,
-)
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_noun_with_numbers, quote_bytes
 
 
 def backup_info(file: Path, as_json: bool) -> int:

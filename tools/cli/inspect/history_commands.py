@@ -22,6 +22,7 @@ from shardkv.tools.cli.inspect.commands import (
 from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION, START_FROM_EXPORT_OPTION, key_line
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_USAGE, fail, warn
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.key_on_peer import KeyHistory, KeyQuery
 from shardkv.tools.inspect.history.mass_writes import MassWrite, mass_writes_affecting_key
@@ -35,7 +36,6 @@ from shardkv.tools.inspect.text.formatting import (
     format_duration,
     format_time,
     parse_displayed_key,
-    pluralize,
     quote_bytes,
 )
 from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalLineFormatter

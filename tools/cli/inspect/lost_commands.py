@@ -13,15 +13,9 @@ import click
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.inspect.commands import open_progress_bar
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, lost_writes
-from shardkv.tools.inspect.text.formatting import (
-    Row,
-    escape_unprintable,
-    format_text_or_hex,
-    format_time,
-    pluralize,
-    quote_bytes,
-)
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_text_or_hex, format_time, quote_bytes
 
 
 @click.command()

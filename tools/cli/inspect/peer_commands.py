@@ -32,6 +32,7 @@ from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION, LogIndexType
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.cli.legacy import LEGACY_ALIAS_OF_FROM_OPTION, translate_old_log_options
 from shardkv.tools.common.failure import EXIT_NEGATIVE, warn
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask, is_address, peer_info, read_each, read_log_text_blocks
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, unknown_author_warning
@@ -39,7 +40,7 @@ from shardkv.tools.inspect.messages.configs import shard_config_from_peer_info
 from shardkv.tools.inspect.text import time_parser
 from shardkv.tools.inspect.text.controller_records import shard_owner_lines
 from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
-from shardkv.tools.inspect.text.formatting import CLIENT_ID_HEX_DIGITS, Row, escape_unprintable, format_time, pluralize
+from shardkv.tools.inspect.text.formatting import CLIENT_ID_HEX_DIGITS, Row, escape_unprintable, format_time
 from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalLineFormatter, cluster_log_line
 from shardkv.wire.protocol import Command
 

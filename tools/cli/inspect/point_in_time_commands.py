@@ -15,9 +15,10 @@ import click
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, warn
 from shardkv.tools.common.json_rows import json_row
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.point_in_time.cluster_state import ClusterAt, KeyAt, cluster_at
-from shardkv.tools.inspect.text.formatting import pluralize, quote_bytes
+from shardkv.tools.inspect.text.formatting import quote_bytes
 
 
 @contextmanager

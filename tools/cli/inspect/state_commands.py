@@ -28,6 +28,7 @@ from shardkv.tools.cli.inspect.commands import (
 from shardkv.tools.cli.inspect.size_commands import peer_value_lengths, show_sizes
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.discovery import is_folder
 from shardkv.tools.inspect.cluster.reader_client import ask
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
@@ -39,7 +40,6 @@ from shardkv.tools.inspect.text.formatting import (
     Row,
     escape_unprintable,
     format_time,
-    pluralize,
     unhex_multiline_text,
 )
 from shardkv.tools.inspect.text.time_parser import END_KEYWORD, TIME_FORMATS_HELP

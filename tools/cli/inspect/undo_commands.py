@@ -25,9 +25,10 @@ from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.common.json_rows import json_row, text_or_base64_field
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE, RunName, key_argument
-from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time, pluralize
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time
 from shardkv.tools.inspect.text.time_parser import TIME_FORMATS_HELP
 from shardkv.tools.inspect.undo.plan import KeyUndo, KeyUndoOutcome, UndoPlan, UndoRequest, plan_undo
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from shardkv.places import parse_peer_name
 from shardkv.shell import command
-from shardkv.tools.inspect.checks.findings import join_words
+from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.cluster.discovery import (
     canonical_peer_path,
     is_run_by_serve,

@@ -8,8 +8,9 @@ from typing import Literal, NamedTuple, cast
 
 from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.types import HIGHEST_LEVEL
+from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.advice import new_controllers_advice
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, FindingKind, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, FindingKind
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import ClusterFolder
 from shardkv.tools.inspect.consistency_rules import RequiredMoveStep

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from shardkv.tools.inspect.checks.findings import join_words
+from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path

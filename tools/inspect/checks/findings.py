@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -88,9 +87,3 @@ class Verdict:
     def suspects(self) -> tuple[str, ...]:
         """The names of the directories that a fault points to."""
         return tuple(sorted({name for found in self.findings if found.severity == "fault" for name in found.suspects}))
-
-
-def join_words(names: Iterable[object], word: str = "and") -> str:
-    """Join words as in a sentence: "a, b and c"."""
-    *first, last = [*map(str, names)] or [""]
-    return f"{', '.join(first)} {word} {last}" if first else last

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
+from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.advice import MOVED_BY_HAND_CAUSE, lost_disk_advice, replace_disk_command
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding
 from shardkv.tools.inspect.checks.peer_check import usable_voters
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import replace_disk_command_text
 from shardkv.tools.inspect.messages.disk_facts import DiskOwner, InspectedDisk
-from shardkv.tools.inspect.text.formatting import pluralize
 
 KEEP_BOTH_COPIES_ADVICE = (
     "Keep both: their group has two histories, and "

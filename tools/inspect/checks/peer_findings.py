@@ -11,6 +11,7 @@ from shardkv.places import log_file
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.shell import command
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
+from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks import replica_findings
 from shardkv.tools.inspect.checks.advice import (
     MOVED_BY_HAND_CAUSE,
@@ -18,13 +19,13 @@ from shardkv.tools.inspect.checks.advice import (
     new_controllers_advice,
     recover_group_advice,
 )
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, FindingKind, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, FindingKind
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path, is_run_by_serve, start_command
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary, StaleDiskStart
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine, ProblemKind
 from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
-from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
+from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 MAX_EVIDENCE_LINES = 10
 

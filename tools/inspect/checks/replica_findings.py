@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from shardkv.raftlog.types import LogId
 from shardkv.shell import command
+from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.advice import OLD_COPY_CAUSE, replace_disk_command
-from shardkv.tools.inspect.checks.findings import Finding, join_words
+from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import is_run_by_serve
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine

@@ -16,6 +16,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import ABANDONED_DISK_ID, Entry, EntryKind, Membership
 from shardkv.store.engine import CorruptRecord, StoreError
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry, decode_noop_leader
 from shardkv.tools.inspect.text.formatting import (
     Row,
@@ -23,7 +24,6 @@ from shardkv.tools.inspect.text.formatting import (
     format_duration,
     format_noun_with_numbers,
     is_text,
-    pluralize,
     quote_bytes,
 )
 from shardkv.wire.protocol import (

@@ -27,10 +27,11 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.overlay import Overlay, ReadableEngine
 from shardkv.store.segments import DiskFiles
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, PeerView
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import Replayer, SingleTxnEngine, log_continues_state, require_shard_count
-from shardkv.tools.inspect.text.formatting import format_position, pluralize
+from shardkv.tools.inspect.text.formatting import format_position
 
 
 @contextmanager

@@ -9,15 +9,16 @@ from pathlib import Path
 
 from shardkv.places import parse_peer_name, peer_name
 from shardkv.raftlog.journal_lines import ElectionCause
+from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.disk_runs import replaced_and_removed_disk_logs
-from shardkv.tools.inspect.checks.findings import Finding, FindingKind, join_words
+from shardkv.tools.inspect.checks.findings import Finding, FindingKind
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.incidents.correlated_stops import cluster_shutdowns, correlated_crashes
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none
 from shardkv.tools.inspect.incidents.outages import cluster_state, find_outages
-from shardkv.tools.inspect.text.formatting import format_duration, pluralize
+from shardkv.tools.inspect.text.formatting import format_duration
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 _FAULT_TITLES: dict[FindingKind, str] = {

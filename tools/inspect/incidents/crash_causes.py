@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-from shardkv.tools.inspect.checks.findings import join_words
+from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
 UNKNOWN_CRASH_CAUSE_TEXT = "no stop or error is recorded, as after a power cut, the loss of a machine, or kill -9"

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Literal
 
-from shardkv.tools.inspect.checks.findings import join_words
+from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.incidents.commit_gaps import MIN_OUTAGE_MS, CommitGap, commit_gaps
 from shardkv.tools.inspect.incidents.crash_causes import crash_cause

@@ -27,8 +27,8 @@ from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_PEER
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.common.recovery_text import may_include_shard, parse_shard_origin
+from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.doubts import mismatch_doubts
-from shardkv.tools.inspect.checks.findings import join_words
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.checks.replica_check import have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -58,7 +58,7 @@ from shardkv.tools.inspect.lost_writes.precheck import (
 )
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
-from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, pluralize, quote_bytes
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, quote_bytes
 from shardkv.wire.shard_copy import counter_base_of_config, is_without_counter_jump
 
 

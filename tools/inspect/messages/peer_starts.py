@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX, StartFacts, parse_start_facts
-from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, pluralize
+from shardkv.tools.common.words import pluralize
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 
 
 @dataclass(frozen=True)

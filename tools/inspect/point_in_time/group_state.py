@@ -8,13 +8,13 @@ from functools import cached_property
 from pathlib import Path
 
 from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.json_lines import MoveStepEvent, from_json
 from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupStateAtTime, KeyRange, ShardAtTime, format_iso_time
-from shardkv.tools.inspect.text.formatting import pluralize
 
 STOP_TIME_TOLERANCE_MS = 1000
 """Groups whose disks end this close together count as stopped at the same time."""

@@ -13,11 +13,12 @@ from shardkv.peer.cut_entries import read_cut_entries
 from shardkv.places import peer_name
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import DamagedFile
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.disk.entry_json import ENTRY_KIND_NAMES, DisplayStyle
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown
 from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.inspect.queries.dump_log import BlockFormatter, EntryFilter
-from shardkv.tools.inspect.text.formatting import Row, pluralize
+from shardkv.tools.inspect.text.formatting import Row
 
 
 def dump_cut_entries(file: Path, form: str, **options: Any) -> Iterator[Row]:

@@ -27,6 +27,7 @@ from shardkv.raftlog.types import VotingMode
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 from shardkv.store.segments import DiskFiles
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer_with_log_or_state
 from shardkv.tools.inspect.disk.readable_entries import index_range, readable_bounds
 from shardkv.tools.inspect.disk.shard_count import shard_count
@@ -34,7 +35,7 @@ from shardkv.tools.inspect.disk.stored_state import StateView, controller_record
 from shardkv.tools.inspect.disk.undo_window import open_undo_window
 from shardkv.tools.inspect.disk.verify import damaged_records, record_count
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
-from shardkv.tools.inspect.text.formatting import Row, format_noun_with_numbers, pluralize
+from shardkv.tools.inspect.text.formatting import Row, format_noun_with_numbers
 
 MAX_DAMAGED_RECORDS_LISTED = 10
 """The maximum number of damaged records that `inspect info` lists by name."""

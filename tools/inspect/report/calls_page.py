@@ -23,10 +23,10 @@ from shardkv.tools.common.page import (
     SpanKind,
     group_heading,
 )
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.inspect.report.calls_text import JoinedCall, joined_calls, listed, maybe_title
 from shardkv.tools.inspect.report.crash_table import time_of_day
-from shardkv.tools.inspect.text.formatting import pluralize
 
 CALLS_TAB = "Calls"
 MAX_UNGROUPED_CLIENTS = 4

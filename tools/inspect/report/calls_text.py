@@ -15,7 +15,7 @@ from shardkv.tools.common.client_calls import (
     RecordedCalls,
     WriteEffect,
 )
-from shardkv.tools.inspect.text.formatting import pluralize
+from shardkv.tools.common.words import pluralize
 
 MAX_LISTED = 3
 """How many writes of a call, changes of a write, or calls that raised `Maybe` a summary lists."""

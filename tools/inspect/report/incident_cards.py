@@ -11,13 +11,14 @@ from pathlib import Path
 
 from shardkv.shell import command
 from shardkv.tools.common.page import Axis, Card, group_heading
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.inspect.report.crash_table import CrashesWithContext, time_of_day
-from shardkv.tools.inspect.text.formatting import format_duration, format_noun_with_numbers, format_time, pluralize
+from shardkv.tools.inspect.text.formatting import format_duration, format_noun_with_numbers, format_time
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
 

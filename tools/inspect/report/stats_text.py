@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from shardkv.tools.inspect.text.formatting import Row, format_duration, format_time, pluralize
+from shardkv.tools.common.words import pluralize
+from shardkv.tools.inspect.text.formatting import Row, format_duration, format_time
 
 _STATS_TABLE_SPECS = (  # the key in the summary, the title, what is counted, and what ranks the rows
     ("kinds", "kind", "operations", "bytes"),

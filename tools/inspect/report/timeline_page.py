@@ -30,6 +30,7 @@ from shardkv.tools.common.page import (
     group_heading,
     role_spans,
 )
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.group_history import Fork, GroupHistory, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
@@ -46,7 +47,6 @@ from shardkv.tools.inspect.text.formatting import (
     format_noun_with_numbers,
     format_ranges,
     format_time,
-    pluralize,
 )
 from shardkv.tools.inspect.timeline.event import Event, last_event_time
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict, join_words
+from shardkv.tools.common.words import join_words, pluralize
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict
 from shardkv.tools.inspect.checks.incident import MassWriteIncident, distinct_incidents
-from shardkv.tools.inspect.text.formatting import format_position, format_time, pluralize
+from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 PEER_TABLE_COLUMNS = ("peer", "state", "term", "last entry", "committed")
 MAX_CRASHED_PEERS_NAMED = 4

@@ -90,11 +90,6 @@ def escape_unprintable(text: str) -> str:
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
 
 
-def pluralize(number: int, one: str, several: str = "") -> str:
-    """Format a number with its noun: "1 shard", "2 shards"."""
-    return f"{number} {one if number == 1 else several or one + 's'}"
-
-
 def format_noun_with_numbers(noun: str, numbers: Iterable[int]) -> str:
     """Name numbered things: "shard 1", "shards 1 and 3", "shards 0-3, 7 and 9", "no shard"."""
     found = sorted(numbers)

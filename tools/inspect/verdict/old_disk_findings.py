@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.advice import OLD_COPY_CAUSE
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, join_words
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding
 from shardkv.tools.inspect.checks.member_check import OldDisk
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, InspectedDisk
-from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, pluralize
+from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 
 LIST_LOST_KEYS_ADVICE = "`shardkv inspect lost DIR` lists the keys."
 OLD_DISK_DESCRIPTIONS = {

@@ -20,6 +20,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from shardkv.tools.common.user_code import user_lines
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.testkit.powercut.rules import TOO_MANY_STATES_REMARK
 from shardkv.tools.testkit.world.base.current import HostCrashed
 from shardkv.tools.testkit.world.base.seeds import sub_rng
@@ -132,7 +133,7 @@ class FailureCause(NamedTuple):
         yield self.error
         yield from (f"  {line}" for line in (*self.run.explanation(), self.advice) if line)
         if self.others:
-            yield f"  the same failure in {_pluralize(self.others, 'more run')}"
+            yield f"  the same failure in {pluralize(self.others, 'more run')}"
 
 
 @dataclass(eq=False)
@@ -654,7 +655,7 @@ class Sweep:
         if is_out_of_runs:
             parts.append(f"for more, set `runs=` above {self._runs}")
         if self.failures:
-            parts.append(f"the test fails at {_pluralize(self._failed_points, 'point')}")
+            parts.append(f"the test fails at {pluralize(self._failed_points, 'point')}")
         if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
             parts.append(f"it skips itself at {skipped}")
         # A problem or too many failures stop a sweep. That is not early if nothing was left to try.
@@ -672,7 +673,7 @@ class Sweep:
         begun = sum(bool(point.tried) for point in waiting)
         total = sum(stage.found for stage in self._stages)
         parts = [f"{len(waiting) - begun} of all {total} points"] if begun < len(waiting) else []
-        parts += [f"further faults or disk states at {_pluralize(begun, 'point')}"] if begun else []
+        parts += [f"further faults or disk states at {pluralize(begun, 'point')}"] if begun else []
         return [", and ".join(parts)] if parts and self._is_interrupted else []
 
     def _counts_text(self) -> str:
@@ -680,14 +681,14 @@ class Sweep:
         faults = self._faults.total()
         counts = []
         if self._states or not faults:  # "0 disk states" only if the text would be empty otherwise
-            counts.append(_pluralize(self._states, "disk state"))
+            counts.append(pluralize(self._states, "disk state"))
         if faults:
             by_kind = ", ".join(f"{self._faults[kind]} {kind}" for kind in SWEEP_FAULT_KINDS if self._faults[kind])
-            counts.append(f"{_pluralize(faults, 'fault')} ({by_kind})")
+            counts.append(f"{pluralize(faults, 'fault')} ({by_kind})")
         text = " and ".join(counts)
         # Not every run counts: for example, it may skip itself or repeat a state.
         if self._runs != self._states + faults:
-            text += f", in {_pluralize(self._runs, 'run')}"
+            text += f", in {pluralize(self._runs, 'run')}"
         return text
 
     def _kinds_left_out(self) -> list[str]:
@@ -710,10 +711,6 @@ def _power_cuts_for_states(
     """Yield a power cut for each `chosen` one of the point's `states`, except for "lost", with which each point
     begins."""
     return (PlannedFault(point.number, name, (states.shape, state)) for name, state in chosen if name != "lost")
-
-
-def _pluralize(count: int, thing: str) -> str:
-    return f"{count} {thing}{'' if count == 1 else 's'}"
 
 
 def _points_without_fine_ones(first: SweepRun) -> list[FaultPoint]:
