@@ -325,6 +325,7 @@ class Write:
         blocked."""
         self.uncertain = False
         """Whether an attempt may have taken effect, or may still do so."""
+        self.is_answered = False
         self.repeatable = session is not None or (
             resend and not isinstance(command, Transact) and command.version is not None
         )
@@ -374,6 +375,7 @@ class Write:
     def note(self, reply: Reply, now: float) -> None:
         """Update the session from `reply`: the shard's tick, and whether the shard has cached a reply that contains a
         value."""
+        self.is_answered = True
         if self.session is not None and reply.tick is not None:
             self.session.record_tick(reply.tick)
             self.session.recent_until = now + SESSION_TICK_FRESH_FOR_S

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from hashlib import sha256
 
 TOOK_EFFECT, NO_EFFECT, NO_ENTRY, NOT_KNOWN = "took effect", "no effect", "no entry", "not known"
 """What the logs say about a write: a committed entry changed something, its committed entries changed nothing, the logs
@@ -13,14 +14,21 @@ CONFIGURATION_KEY = "configuration"
 
 @dataclass(frozen=True)
 class SentWrite:
-    """What identifies a write in a log: its `session` (in hex), its `shard` and its `number` there, or the `request_id`
+    """What identifies a write in a log: its `session` (in hex), its `shard` and its `number` there, or the `request_digest`
     of a change of the configuration. If nothing does, `untraceable` says why."""
 
     session: str = ""
     shard: int = 0
     number: int = 0
-    request_id: str = ""
+    request: str = ""
+    is_shared: bool = False
+    """Whether another call has sent the same request, even one that the record has dropped."""
     untraceable: str = ""
+
+
+def request_digest(request_id: bytes) -> str:
+    """Return what stands for a request id in a record. A long id in hex would be taken for a token, and hidden."""
+    return sha256(request_id).hexdigest()[:24]
 
 
 @dataclass(frozen=True)
@@ -43,6 +51,8 @@ class ClientCall:
     keys: list[str] = field(default_factory=list)
     is_read: bool = False
     writes: list[SentWrite] = field(default_factory=list)
+    next_call: int = 0
+    """The position in the record of the first call that began after this one had ended."""
 
 
 @dataclass(frozen=True)

@@ -2,8 +2,11 @@
 
 import random
 import shutil
+import time
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 import trio
@@ -11,7 +14,7 @@ import trio
 import shardkv
 from shardkv import txn
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.common.client_calls import NO_EFFECT, NO_ENTRY, NOT_KNOWN, TOOK_EFFECT, Change
+from shardkv.tools.common.client_calls import NO_EFFECT, NO_ENTRY, NOT_KNOWN, TOOK_EFFECT, Change, request_digest
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
@@ -63,18 +66,22 @@ def test_each_kind_of_write_has_its_old_and_new_value(tmp_path):
             await kv.txn(txn.get("a"))
             await kv.get("a")
             await kv.delete("a")
+            await kv.put_many({"b": b"none", b"b": b"none"}, ttl=9)
+            await kv.put("b", b"")
 
     calls, folder, _ = play(test, tmp_path)
-    *done, mismatch, only_read, read, deleted = verdicts(calls, folder)
+    *done, mismatch, only_read, read, deleted, twice, lasting = verdicts(calls, folder)
     assert done == [
         ("put(a, 1, ttl=1)", (TOOK_EFFECT, [Change("a", "none", "1")])),
-        ("expire(a, 2)", (TOOK_EFFECT, [Change("a", "1", "1 (another ttl)")])),
+        ("expire(a, 2)", (TOOK_EFFECT, [Change("a", "1", "1 (new ttl)")])),
         ("add(a, 2)", (TOOK_EFFECT, [Change("a", "1", "3")])),
         ("put(a, 0xff00)", (TOOK_EFFECT, [Change("a", "none", "0xff00")])),
     ]
     assert mismatch[1][0] == NO_EFFECT and mismatch[1][1].startswith("refused: ")
     assert (only_read[1], read) == ((NO_EFFECT, "no change"), ("get(a)",))
     assert deleted == ("delete(a)", (TOOK_EFFECT, [Change("a", "0xff00", "none")]))
+    assert twice[1] == (TOOK_EFFECT, [Change("b", "none", "'none'")])
+    assert lasting[1] == (TOOK_EFFECT, [Change("b", "'none'", "'' (ttl removed)")])
 
 
 def test_a_call_of_many_keys_has_all_its_writes(tmp_path, monkeypatch):
@@ -90,6 +97,10 @@ def test_a_call_of_many_keys_has_all_its_writes(tmp_path, monkeypatch):
 
     monkeypatch.setattr(call_effects, "MAX_JOINED_CHANGES", 999)
     assert join(calls, folder).problem == "the calls have changed more than 999 keys"
+    monkeypatch.undo()
+    with monkeypatch.context() as patch:
+        patch.setattr(call_effects, "show_key", lambda *_: patch.setattr(time, "process_time", lambda: 1e9))
+        assert join(calls, folder).problem.endswith("the calls have changed too many values")
     monkeypatch.setattr(call_effects, "JOIN_CPU_LIMIT_S", -1)
     assert (join(calls, folder).of_calls, join(calls, folder).problem) == ([], "the replay takes too long")
 
@@ -144,6 +155,7 @@ def test_no_entry_needs_logs_that_are_whole_since_the_call(tmp_path):
     assert said() == [TOOK_EFFECT, NO_ENTRY, TOOK_EFFECT, TOOK_EFFECT, NO_ENTRY, TOOK_EFFECT, NOT_KNOWN]
     assert "sessions=False" in verdicts(calls, folder)[-1][1][1]
     forget_the_past(folder)
+    calls[0] = replace(calls[0], begin_ms=calls[-1].end_ms)  # as if the test had set its clock back afterwards
     assert said() == [NOT_KNOWN, NOT_KNOWN, NOT_KNOWN, TOOK_EFFECT, NO_ENTRY, TOOK_EFFECT, NOT_KNOWN]
     for peer in ("server-1-0", "server-1-1"):
         shutil.rmtree(folder / peer)
@@ -161,15 +173,22 @@ def test_a_change_of_the_configuration_is_found_by_its_request_id(tmp_path):
             await control.move(0, owner, request=b"twice")
         await cluster.crash_group(3 - owner)
         with pytest.raises(shardkv.Maybe):
+            await control.move(0, 3 - owner, request=b"cancelled" * 3, deadline_s=0.5)
+        await control.cancel(b"cancelled" * 3, accept_loss=True)
+        while (await control.routing()).next is not None:
+            await trio.sleep(0.5)
+        with pytest.raises(shardkv.Maybe):
             await control.move(0, 3 - owner, deadline_s=0.5)
         return owner
 
     calls, folder, owner = play(test, tmp_path, Layout(ctrl_peers=1, groups=2, replicas=1, shards=2))
-    read, moved, refused, first, second, running = (its for _, *its in verdicts(calls, folder))
+    read, moved, refused, first, second, cancelled, *_, running = (its for _, *its in verdicts(calls, folder))
     changes = [Change("configuration", "1", "2"), Change("shard 0", f"group {owner}", f"group {3 - owner}")]
     assert (read, moved) == ([], [(TOOK_EFFECT, changes)])
     assert refused[0][0] == NO_EFFECT and "7" in refused[0][1]
-    assert first == second == [(NOT_KNOWN, "2 calls sent this request, which made one configuration, 3")]
+    assert first == second == [(NOT_KNOWN, "several calls sent this request, which made one configuration, 3")]
+    assert cancelled == [(NO_EFFECT, "cancelled, so configuration 4 is like 3")]
+    assert all(len(write.request) < 48 for call in calls for write in call.writes)  # or it would be hidden as a token
     assert running[0][0] in (NOT_KNOWN, NO_ENTRY)
 
 
@@ -224,14 +243,14 @@ def test_no_statement_about_a_call_is_false(tmp_path, seed):
         return values, await cluster.controller_client().history()
 
     calls, folder, (values, history) = play(test, tmp_path, Layout(ctrl_peers=3, groups=2, replicas=3, shards=4), seed)
-    made = {past.request.hex(): past.config.num for past in history}
+    made = {request_digest(new.request): (old.config, new.config) for old, new in pairwise(history)}
     for has_past in (True, False):
         said, made_by = Counter(), Counter()
         for call, effects in zip(calls, join(calls, folder).of_calls, strict=True):
             if call.text.startswith("move"):
-                num = made.get(call.writes[0].request_id)
-                took_effect = num is not None
-                assert effects[0].verdict != TOOK_EFFECT or effects[0].changes[0].new.split()[0] == str(num)
+                old, new = made.get(call.writes[0].request, (None, None))
+                took_effect = new is not None and (old.shards != new.shards or "cancelled" not in effects[0].why)
+                assert effects[0].verdict != TOOK_EFFECT or effects[0].changes[0].new.split()[0] == str(new.num)
             elif not call.is_read:
                 key = call.keys[0]
                 bit, value = 1 << made_by[key], values.get(key, 0)

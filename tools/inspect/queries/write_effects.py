@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -18,13 +18,14 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.machine.versioned import StoredRow
 from shardkv.store.engine import StoreError
+from shardkv.tools.common.client_calls import request_digest
 from shardkv.tools.inspect.disk.entry_json import DecodedOperation
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.queries.full_replay import FullReplay, ReplayStep, operations_of
 from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.wire.protocol import KeyCommand, Put
+from shardkv.wire.protocol import Command, KeyCommand, Put
 
 
 def write_effects(
@@ -34,7 +35,8 @@ def write_effects(
 
     For a shard group, these are the writes of `sessions`, which maps a session in hex to the lowest number that is
     wanted. For the controllers, they are the records that name a request or a configuration. Each row has `index` and
-    `term`, and an `outcome` that is None if the state before its entry is gone.
+    `term`, its `subject` (a write, a request or a configuration's number), and an `outcome` that is None if the state
+    before its entry is gone.
 
     The last row has `gap_end`, the last index whose entry is missing (or 0), and the `cpu_s` that the replay took.
     Raises `StoreError`, also after `cpu_limit_s`.
@@ -48,7 +50,7 @@ def write_effects(
 
         def is_wanted(one: DecodedOperation) -> bool:
             if peer.is_controller:
-                return isinstance(one.command, Put) and bool(_controller_record(one.command))
+                return bool(_controller_record(one.command))
             client, number = one.operation.client, one.operation.seq
             return isinstance(one.command, KeyCommand) and client in lowest and number >= lowest[client]
 
@@ -61,25 +63,32 @@ def write_effects(
                 gap_end = step.entry.index - 1
             last = step.entry.index
             if any(map(is_wanted, operations := operations_of(step.entry))):
-                rows = _replay_entry(step, shards, peer.is_controller, [is_wanted(one) for one in operations])
+                rows = _replay_entry(step, operations, is_wanted, None if peer.is_controller else shards)
                 yield from ({"index": last, "term": step.entry.id.term, **row} for row in rows)
     yield {"gap_end": gap_end, "last": last, "cpu_s": time.process_time() - began}
 
 
-def _replay_entry(step: ReplayStep, shards: int, is_controller: bool, wanted: list[bool]) -> Iterator[Row]:
+def _replay_entry(
+    step: ReplayStep,
+    operations: Sequence[DecodedOperation],
+    is_wanted: Callable[[DecodedOperation], bool],
+    shards: int | None,
+) -> Iterator[Row]:
+    """Apply an entry, and describe its wanted operations. `shards` is None for the controllers."""
     if (player := step.player) is not None:
         player.begin_entry(step.entry)
-    for (operation, command, _), is_wanted in zip(operations_of(step.entry), wanted, strict=True):
-        applied = None if player is None else apply(player, operation, command)
-        if not is_wanted or not isinstance(command, KeyCommand):
+    for one in operations:
+        applied = None if player is None else apply(player, one.operation, one.command)
+        if not isinstance(one.command, KeyCommand) or not is_wanted(one):
             continue
-        outcome = applied and {name: applied.outcome()[name] for name in ("effect", "code", "text")}
-        if is_controller and isinstance(command, Put):
-            yield {"outcome": outcome, **_controller_record(command)}
+        outcome = applied and {name: part for name, part in applied.outcome().items() if name != "fields"}
+        if shards is None:
+            yield {"outcome": outcome, **_controller_record(one.command)}
             continue
-        shard = shard_of(command.key, shards)
+        shard = shard_of(one.command.key, shards)
         changes = [*_changes(applied, player.record(shard).time_ms)] if applied and player else []
-        yield {"outcome": outcome, "write": [f"{operation.client:x}", shard, operation.seq], "changes": changes}
+        subject = f"{one.operation.client:x} {shard} {one.operation.seq}"
+        yield {"outcome": outcome, "subject": subject, "changes": changes}
     if player is not None:
         player.flush()
 
@@ -94,22 +103,28 @@ def _changes(applied: AppliedOperation, time_ms: int) -> Iterator[Row]:
         # A key that has expired may still be stored, but no client can see it.
         before = None if stored is None or 0 < stored.expires_ms <= time_ms else stored
         if after not in (before, stored):
-            only_ttl = before is not None and after is not None and before.version == after.version
-            yield {"key": key.hex(), "old": value_of(before), "new": value_of(after), "only_ttl": only_ttl}
+            old_ms, new_ms = (row.expires_ms if row else 0 for row in (before, after))
+            ttl = ""
+            if before and after and old_ms != new_ms:
+                ttl = " (new ttl)" if new_ms else " (ttl removed)"
+            yield {"key": key.hex(), "old": value_of(before), "new": value_of(after), "ttl": ttl}
 
 
-def _controller_record(put: Put) -> Row:
+def _controller_record(put: Command | None) -> Row:
     """Describe a record that says what has become of a request. Return {} for any other record."""
+    if not isinstance(put, Put):
+        return {}
     kind, _, name = put.key.decode(errors="replace").partition("/")
     if kind == NEXT_CHANGE_KEY:
         change = unpack_change(put.value)
-        return {"record": "begun", "request": change.request.hex(), "num": change.config.num}
+        return {"record": "begun", "subject": request_digest(change.request), "num": change.config.num}
     if kind == "config":
         past = unpack_past_config(put.value)
-        return {"record": "decided", "request": past.request.hex(), "num": past.config.num}
+        return {"record": "decided", "subject": request_digest(past.request), "num": past.config.num}
     if kind == "request":
-        return {"record": "ended", "request": name, "why": unpack_outcome(put.value).cancelled}
+        why = unpack_outcome(put.value).cancelled
+        return {"record": "ended", "subject": request_digest(bytes.fromhex(name)), "why": why}
     if kind == CURRENT_CONFIG_KEY:
         config = unpack_config(put.value)
-        return {"record": "in force", "num": config.num, "owners": config.shards, "groups": sorted(config.groups)}
+        return {"record": "in force", "subject": config.num, "owners": config.shards, "groups": sorted(config.groups)}
     return {}

@@ -9,7 +9,8 @@ before the call on. That is judged by the order of the calls, because a peer's c
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -28,11 +29,12 @@ from shardkv.tools.common.client_calls import (
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
-from shardkv.tools.inspect.text.call_values import show_key, show_value
+from shardkv.tools.inspect.text.call_values import NO_VALUE, show_key, show_value
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 
 JOIN_CPU_LIMIT_S = 5.0
-"""The CPU time that all replays together may take, so that most of a page's time is left for the rest."""
+"""The CPU time that the replays and the formatting of their values may take together, so that most of a page's time
+is left for the rest."""
 MAX_JOINED_CHANGES = 50_000
 _CODES_THAT_A_SESSION_REMEMBERS = ("OK", "NO_KEY", "VERSION", "NOT_A_NUMBER")
 
@@ -61,12 +63,11 @@ class _Join:
         self._sessions: dict[str, int] = {}
         for write in filter(lambda write: write.session, writes):
             self._sessions[write.session] = min(write.number, self._sessions.get(write.session, write.number))
-        self._requests = Counter(write.request_id for write in writes if write.request_id)
         self._rows: defaultdict[object, list[Row]] = defaultdict(list)
-        """The rows of `write_effects`, with `gid` and `committed`, by what they are about."""
+        """The rows of `write_effects`, with `gid` and `committed`, by their subject."""
         self._gap_ends: dict[int, int] = {}
-        self._cpu_left_s, self._changes = JOIN_CPU_LIMIT_S, 0
-        wanted = [gid for gid in groups if (self._sessions if gid else self._requests)]
+        self._cpu_deadline_s, self._changes = time.process_time() + JOIN_CPU_LIMIT_S, 0
+        wanted = [gid for gid in groups if (self._sessions if gid else any(write.request for write in writes))]
         self._doubts = [doubt.text for doubt in disks.cluster_doubts()] if wanted else []
         for gid in wanted:
             self._read_group(groups[gid], disks)
@@ -86,9 +87,9 @@ class _Join:
                 shards=disks.peer(place).shards,
                 sessions=self._sessions,
                 since=0 if name == best else committed[name] + 1,
-                cpu_limit_s=self._cpu_left_s,
+                cpu_limit_s=self._cpu_deadline_s - time.process_time(),
             )
-            self._cpu_left_s -= end["cpu_s"]
+            self._cpu_deadline_s -= end["cpu_s"]
             # Damage can also end a log early.
             last = max(group.shapes[name].last.index, committed[name])
             gap_end = last if end["last"] < last else end["gap_end"]
@@ -96,8 +97,7 @@ class _Join:
             for row in (row for row in rows if (row["term"], row["index"]) not in seen):
                 is_proven = row["index"] <= committed[name]
                 status = "yes" if is_proven else proof.commit_status((row["term"], row["index"]))
-                subject = tuple(row["write"]) if "write" in row else row.get("request", row.get("num"))
-                self._rows[subject].append(row | {"gid": group.gid, "committed": status})
+                self._rows[row["subject"]].append(row | {"gid": group.gid, "committed": status})
                 self._changes += len(row.get("changes", ()))
             seen.update((row["term"], row["index"]) for row in rows)
             if self._changes > MAX_JOINED_CHANGES:
@@ -105,28 +105,27 @@ class _Join:
 
     def effects(self) -> Iterator[list[WriteEffect]]:
         """Yield the effects of each call."""
-        # For each group, when a call first returned whose entry lies at or after the end of the group's gap. The
-        # entries of a call that began later can only follow that one.
-        whole_since = {gid: float("inf") for gid, end in self._gap_ends.items() if end}
-        # A clock that the test has frozen puts no calls in order.
-        for call in (call for call in self._calls if (call.end_ms or 0) > call.begin_ms and not call.error):
+        # For each group, the first call that began after another one had returned whose entry lies at or after the end
+        # of the group's gap. The entries of all later calls can only follow that entry.
+        whole_from = {gid: len(self._calls) for gid, end in self._gap_ends.items() if end}
+        for call in (call for call in self._calls if call.end_ms is not None and not call.error):
             for write in call.writes:
                 # A later repeat proves nothing: it may have been on its way while the call returned.
                 rows = [row for row in self._rows_of(write) if _was_applied(row)]
-                if rows and (gid := rows[0]["gid"]) in whole_since and rows[0]["index"] >= self._gap_ends[gid]:
-                    whole_since[gid] = min(whole_since[gid], call.end_ms or 0)
-        for call in self._calls:
-            gaps = [gid for gid, since_ms in whole_since.items() if call.begin_ms < since_ms]
+                if rows and (gid := rows[0]["gid"]) in whole_from and rows[0]["index"] >= self._gap_ends[gid]:
+                    whole_from[gid] = min(whole_from[gid], call.next_call)
+        for position, call in enumerate(self._calls):
+            gaps = [gid for gid, first in whole_from.items() if position < first]
             yield [self._effect(write, gaps) for write in call.writes]
 
     def _rows_of(self, write: SentWrite) -> list[Row]:
-        return self._rows.get(write.request_id or (write.session, write.shard, write.number), [])
+        return self._rows.get(write.request or f"{write.session} {write.shard} {write.number}", [])
 
     def _effect(self, write: SentWrite, gaps: Sequence[int]) -> WriteEffect:
         if write.untraceable:
             return WriteEffect(NOT_KNOWN, write.untraceable)
         rows = self._rows_of(write)
-        if decided := (self._change_effect(write, rows) if write.request_id else self._write_effect(rows)):
+        if decided := (self._change_effect(write, rows) if write.request else self._write_effect(rows)):
             return decided
         for row in rows:
             if row["committed"] == "unknown":
@@ -134,7 +133,7 @@ class _Join:
             if row["committed"] == "yes" and row["outcome"] is None:
                 return _at(row, NOT_KNOWN, f"the state before its entry {row['index']} in group {row['gid']} is gone")
         for gid in gaps:
-            if bool(gid) != bool(write.request_id):
+            if bool(gid) != bool(write.request):
                 return WriteEffect(NOT_KNOWN, f"group {gid} lacks entries up to {self._gap_ends[gid]}")
         if self._doubts:
             return WriteEffect(NOT_KNOWN, escape_unprintable(f"the logs may not be whole: {self._doubts[0]}"))
@@ -160,11 +159,13 @@ class _Join:
         return None
 
     def _change(self, row: Row) -> Change:
+        if time.process_time() > self._cpu_deadline_s:  # it takes long to search a binary value for tokens
+            raise TimeoutError("the calls have changed too many values")
         old, new = (
-            "none" if value is None else show_value(bytes.fromhex(value[0]), value[1], self._hide)
+            NO_VALUE if value is None else show_value(bytes.fromhex(value[0]), value[1], self._hide)
             for value in (row["old"], row["new"])
         )
-        return Change(show_key(bytes.fromhex(row["key"]), self._hide), old, new + " (another ttl)" * row["only_ttl"])
+        return Change(show_key(bytes.fromhex(row["key"]), self._hide), old, new + row["ttl"])
 
     def _change_effect(self, write: SentWrite, rows: Sequence[Row]) -> WriteEffect | None:
         """Return the effect of a change of the configuration, if the controllers have begun or refused it."""
@@ -176,14 +177,17 @@ class _Join:
         new = self._in_force(begun["num"]) if "decided" in records else None
         if new is None:
             return _at(begun, NOT_KNOWN, f"configuration {begun['num']} was begun for it, and is not in force")
-        if (senders := self._requests[write.request_id]) > 1:
-            return _at(new, NOT_KNOWN, f"{senders} calls sent this request, which made one configuration, {new['num']}")
-        changes = [Change(CONFIGURATION_KEY, str(new["num"] - 1), f"{new['num']}{' (cancelled)' * bool(cancelled)}")]
-        if (old := self._in_force(new["num"] - 1)) is not None:
+        num, old = begun["num"], self._in_force(begun["num"] - 1)
+        if write.is_shared:
+            return _at(new, NOT_KNOWN, f"several calls sent this request, which made one configuration, {num}")
+        changes = [Change(CONFIGURATION_KEY, str(num - 1), f"{num}{' (cancelled)' * bool(cancelled)}")]
+        if old is not None:
             if old["groups"] != new["groups"]:
                 changes.append(Change("groups", str(old["groups"]), str(new["groups"])))
             owners = enumerate(zip(old["owners"], new["owners"], strict=True))
             changes += (Change(f"shard {at}", f"group {a}", f"group {b}") for at, (a, b) in owners if a != b)
+            if cancelled and len(changes) == 1:  # a cancelled change uses up its number
+                return _at(new, NO_EFFECT, f"cancelled, so configuration {num} is like {num - 1}")
         return replace(_at(new, TOOK_EFFECT), changes=changes)
 
     def _in_force(self, num: int) -> Row | None:

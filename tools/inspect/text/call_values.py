@@ -11,6 +11,7 @@ from shardkv.tools.inspect.text.formatting import escape_unprintable
 MAX_KEPT_BYTES = 400
 """How much of a value is kept to be shown. Every key fits."""
 MAX_SHOWN_CHARS = 40
+NO_VALUE = "none"
 
 
 def show_key(key: bytes, hide: Callable[[str], str]) -> str:
@@ -23,7 +24,7 @@ def show_value(head: bytes, size: int, hide: Callable[[str], str]) -> str:
     text = _hidden_text(head, size, hide)
     if len(text) > MAX_SHOWN_CHARS or len(head) < size:
         return f"{escape_unprintable(text[:MAX_SHOWN_CHARS])}... ({size:,} bytes)"
-    return escape_unprintable(text) or "''"
+    return f"'{text}'" if text in ("", NO_VALUE) else escape_unprintable(text)
 
 
 def _hidden_text(head: bytes, size: int, hide: Callable[[str], str]) -> str:

@@ -15,7 +15,9 @@ from shardkv.config import ShardConfig
 from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES, show_value
 from shardkv.wire.replies import Versioned
 
-MAX_KEPT_ITEMS, MAX_KEPT_DEPTH = 4, 3
+MAX_SHOWN_ITEMS, MAX_KEPT_DEPTH = 4, 3
+MAX_KEPT_ITEMS = 16
+"""How many items of an outermost container are kept, for their keys. Of inner ones, only those that are shown are."""
 _BRACKETS: dict[type, str] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
 _KEPT_WHOLE = (type(None), bool, float, timedelta, ShardConfig)
 
@@ -25,7 +27,7 @@ class _Text(NamedTuple):
     size: int
 
 
-class _Items(NamedTuple):
+class Items(NamedTuple):
     """The first `items` of a container of `size`, which is written between `opening` and `closing`."""
 
     opening: str
@@ -48,25 +50,26 @@ def bounded_copy(value: Any, depth: int = 0) -> Any:
     if kind is Routing:
         return value.current
     if kind is Versioned:
-        return _Items("", [bounded_copy(value.value), value.version], separator=", version ")
+        return Items("", [bounded_copy(value.value), value.version], separator=", version ")
+    most = MAX_SHOWN_ITEMS if depth else MAX_KEPT_ITEMS
     is_our_tuple = issubclass(kind, tuple) and kind.__module__.startswith("shardkv.")  # such as a transaction's step
     if depth < MAX_KEPT_DEPTH and (kind in _BRACKETS or is_our_tuple):
         opening, closing = _BRACKETS.get(kind) or (f"{kind.__name__}(", ")")
-        items = [bounded_copy(item, depth + 1) for item in islice(value, MAX_KEPT_ITEMS)]
-        return _Items(opening, items, closing, len(value))
+        items = [bounded_copy(item, depth + 1) for item in islice(value, most)]
+        return Items(opening, items, closing, len(value))
     if depth < MAX_KEPT_DEPTH and issubclass(kind, dict):
-        pairs = islice(dict.items(value), MAX_KEPT_ITEMS)
-        items = [_Items("", [bounded_copy(part, depth + 1) for part in pair], separator=": ") for pair in pairs]
-        return _Items("{", items, "}", dict.__len__(value))
-    return _Items(f"<{kind.__name__}>", [])
+        pairs = islice(dict.items(value), most)
+        items = [Items("", [bounded_copy(part, depth + 1) for part in pair], separator=": ") for pair in pairs]
+        return Items("{", items, "}", dict.__len__(value))
+    return Items(f"<{kind.__name__}>", [])
 
 
 def show_copy(copy: Any, hide: Callable[[str], str]) -> str:
     """Return the text of a `bounded_copy`. `hide` removes the secrets from a text."""
     if isinstance(copy, _Text):
         return show_value(copy.head, copy.size, hide)
-    if isinstance(copy, _Items):
-        items = [show_copy(item, hide) for item in copy.items]
+    if isinstance(copy, Items):
+        items = [show_copy(item, hide) for item in copy.items[:MAX_SHOWN_ITEMS]]
         if copy.size > len(items):
             items.append(f"and {copy.size - len(items):,} more")
         return copy.opening + copy.separator.join(items) + copy.closing
@@ -74,10 +77,11 @@ def show_copy(copy: Any, hide: Callable[[str], str]) -> str:
 
 
 def keys_in_copy(copy: Any) -> list[bytes]:
-    """Return the keys in the copy of a key, of a list of keys, or of a mapping by key."""
+    """Return the keys in the copy of a key, of a list of keys, steps or rows, or of a mapping by key. Return none
+    if the copy lacks some, because a part would pass for the whole."""
     if isinstance(copy, _Text):
         return [copy.head]
-    items = copy.items if isinstance(copy, _Items) else []
-    # A mapping's item and a transaction's step begin with their key.
-    firsts = (item.items[0] if isinstance(item, _Items) and item.items else item for item in items)
+    items = copy.items if isinstance(copy, Items) and len(copy.items) >= copy.size else []
+    # A mapping's item, a transaction's step and a row begin with their key.
+    firsts = (item.items[0] if isinstance(item, Items) and item.items else item for item in items)
     return [first.head for first in firsts if isinstance(first, _Text)]

@@ -12,8 +12,8 @@ import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
-from functools import wraps
+from dataclasses import dataclass, field, replace
+from functools import partial, wraps
 from types import FunctionType
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -21,13 +21,17 @@ from shardkv.client.api import Client
 from shardkv.client.background import run_in_current_loop
 from shardkv.client.connecting import _AsyncOnlyContext
 from shardkv.client.lock import Lock
+from shardkv.client.router import Router
+from shardkv.client.scan import Scan
 from shardkv.client.session import WRITE_OBSERVER, SessionHeader, Write
+from shardkv.client.watch import Watch
 from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import KvError
 from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
-from shardkv.tools.common.client_calls import CONFIGURATION_KEY, ClientCall, RecordedCalls, SentWrite
+from shardkv.tools.common.client_calls import CONFIGURATION_KEY, ClientCall, RecordedCalls, SentWrite, request_digest
 from shardkv.tools.common.user_code import SourceLine, calling_test_line
 from shardkv.tools.inspect.text.call_values import show_key
-from shardkv.tools.testkit.harness.call_arguments import MAX_KEPT_ITEMS, bounded_copy, keys_in_copy, show_copy
+from shardkv.tools.testkit.harness.call_arguments import MAX_KEPT_ITEMS, Items, bounded_copy, keys_in_copy, show_copy
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -54,78 +58,91 @@ class _Recorder(NamedTuple):
     log: CallLog
     name: str
     client_id: int
+    is_on_trio: bool
+    """On asyncio, some writes begin in another thread, where `WRITE_OBSERVER` is not set."""
 
 
 @dataclass(slots=True, eq=False)
 class _Call:
     """A call as it was recorded. While it runs, it is its task's `WRITE_OBSERVER`."""
 
-    client_name: str
+    recorder: _Recorder
+    router: Router | None
+    """None for a client of the controllers."""
     method: str
     is_read: bool
     line: SourceLine | None
-    arguments: list[Any]
+    arguments: Items
     options: dict[str, Any]
-    begin_s: float
-    client: Any
-    """The client, until the call has ended."""
-    is_of_controllers: bool
-    end_s: float | None = None
+    begin_ms: float
+    end_ms: float | None = None
+    calls_at_end: int = 0
     answer: Any = None
     error: str = ""
-    running: dict[bytes, Write] = field(default_factory=dict)
+    running: list[Write] = field(default_factory=list)
     writes: list[SentWrite] = field(default_factory=list)
 
     def __call__(self, write: Write | bytes) -> None:
-        if self.end_s is not None:  # a task that the call has started lives on, such as a lock's
+        if self.end_ms is not None:  # a task that the call has started lives on, such as a lock's
             return
         if isinstance(write, Write):
-            # A write that was given up before it was sent is begun again, with the same command.
-            self.running[write.data] = write
+            self.running.append(write)
         elif type(write) is bytes and write:
-            self.writes.append(SentWrite(request_id=write.hex()))
+            self.writes.append(SentWrite(request=request_digest(write)))
+            self.recorder.log.requests[self.writes[-1].request] += 1
 
     def sent_writes(self) -> list[SentWrite]:
         """Return what identifies the call's writes so far. A write's number can change while it runs."""
-        if not self.running:
-            return self.writes
-        if self.client._runtime.run is not run_in_current_loop:  # some of its writes begin in another thread
+        if not (self.recorder.is_on_trio or self.is_read):
             return [SentWrite(untraceable="only the calls of Trio tasks are found in the logs")]
-        shard_of = self.client._router.shard_of
-        return [_sent_write(write.header, shard_of(write.command.key)) for write in self.running.values()]
+        if not self.running or self.router is None:
+            return self.writes
+        # A write that was given up before it was sent is begun again, with the same command.
+        last = {write.data: write for write in self.running}
+        sent = (write for write in self.running if write.uncertain or write.is_answered or last[write.data] is write)
+        return [_sent_write(write.header, self.router.shard_of(write.command.key)) for write in sent]
 
     def end(self, answer: Any, error: str = "") -> None:
-        """Record how the call has ended, and let go of its data."""
-        self.answer, self.error, self.end_s = bounded_copy(answer), error, time.time()
-        self.writes, self.client = self.sent_writes(), None
+        """Record how the call has ended, and let go of its data. `answer` is a `bounded_copy`."""
+        self.answer, self.error = answer, error
+        self.end_ms, self.calls_at_end = _now_ms(), self.recorder.log.count
+        self.writes = self.sent_writes()
         self.running.clear()
 
-    def shown(self, hide: Callable[[str], str]) -> ClientCall:
-        """Return the call as the page shows it."""
-        words = [show_copy(copy, hide) for copy in self.arguments]
+    def shown(self, hide: Callable[[str], str], dropped: int) -> ClientCall:
+        """Return the call as the page shows it. `dropped` calls are missing from the start of the record."""
+        words = [show_copy(self.arguments, hide)] if self.arguments.items else []
         words += (f"{name}={show_copy(copy, hide)}" for name, copy in self.options.items())
-        has_answer = self.end_s is not None and not self.error
+        has_answer = self.end_ms is not None and not self.error
+        requests = self.recorder.log.requests
         return ClientCall(
-            self.client_name,
+            self.recorder.name,
             self.line.place if self.line else "",
             f"{self.method}({', '.join(words)})",
-            self.begin_s * 1000,
-            None if self.end_s is None else self.end_s * 1000,
+            self.begin_ms,
+            self.end_ms,
             show_copy(self.answer, hide) if has_answer else "",
             self.error,
             self._keys(hide),
             self.is_read,
-            self.sent_writes(),
+            [replace(write, is_shared=requests[write.request] > 1) for write in self.sent_writes()],
+            max(self.calls_at_end - dropped, 0),
         )
 
     def _keys(self, hide: Callable[[str], str]) -> list[str]:
-        if self.is_of_controllers:
+        if self.router is None:
             return [] if self.method in _NOT_ABOUT_THE_CONFIGURATION else [CONFIGURATION_KEY]
         # The arguments of a transaction are its steps. Any other call begins with its keys.
-        copies = self.arguments if self.method == "txn" else self.arguments[:1]
-        copies = [*copies, *(self.options.get(name) for name in ("key", "keys", "values", "when", "otherwise"))]
-        keys = (keys_in_copy(copy)[: 1 if self.method == "txn" else None] for copy in copies)
-        return list(dict.fromkeys(show_key(key, hide) for some in keys for key in some))
+        copies = [self.arguments] if self.method == "txn" else self.arguments.items[:1]
+        copies += (self.options.get(name) for name in ("key", "keys", "values", "when", "otherwise"))
+        if self.method in ("scan", "watch"):
+            copies.append(self.answer)
+        return list(dict.fromkeys(show_key(key, hide) for copy in copies for key in keys_in_copy(copy)))
+
+
+def _now_ms() -> float:
+    # Not `time.time`, because a test that mocks it has not expected our calls. A world makes both virtual.
+    return time.clock_gettime(time.CLOCK_REALTIME) * 1000
 
 
 def _sent_write(header: SessionHeader, shard: int) -> SentWrite:
@@ -139,7 +156,10 @@ class CallLog:
 
     def __init__(self) -> None:
         self._calls: deque[_Call] = deque(maxlen=MAX_RECORDED_CALLS)
-        self._count = 0
+        self.count = 0
+        """How many calls have begun, including the dropped ones."""
+        self.requests: Counter[str] = Counter()
+        """How many of them have sent each request to the controllers."""
         self._clients: Counter[str] = Counter()
 
     def watch(self, client: Any) -> None:
@@ -147,7 +167,8 @@ class CallLog:
         _wrap_methods()
         kind = "controller client" if isinstance(client, ControllerClient) else "client"
         self._clients[kind] += 1
-        client._recorder = _Recorder(self, f"{kind} {self._clients[kind]}", id(client))
+        is_on_trio = isinstance(client, ControllerClient) or client._runtime.run is run_in_current_loop
+        client._recorder = _Recorder(self, f"{kind} {self._clients[kind]}", id(client), is_on_trio)
 
     def recorded(self, hide: Callable[[str], str]) -> RecordedCalls:
         """Return the calls as a page shows them. `hide` removes the secrets from a text."""
@@ -156,8 +177,8 @@ class CallLog:
         # Files in two folders can have the same name, and no excerpt is better than a wrong one.
         places = Counter(place for place, _ in found)
         excerpts = {place: text for place, text in sorted(found) if places[place] == 1}
-        calls = [call.shown(hide) for call in self._calls]
-        return RecordedCalls(calls, self._count - len(calls), excerpts)
+        dropped = self.count - len(self._calls)
+        return RecordedCalls([call.shown(hide, dropped) for call in self._calls], dropped, excerpts)
 
 
 def records_calls(make_client: F) -> F:
@@ -190,13 +211,18 @@ async def _watched(connection: Any, faults: Any) -> AsyncIterator[Client]:
 
 
 def _wrap_methods() -> None:
-    for table in (_READS, _WRITES):
-        for kind, names in table.items():
-            for name in names.split():
-                method = vars(kind).get(name)
-                # Leave alone what is wrapped already, and what the test has replaced for the moment.
-                if type(method) is FunctionType and method.__globals__["__name__"] == kind.__module__:
-                    setattr(kind, name, _recording(method, is_read=table is _READS))
+    for kind in _READS:
+        for name in f"{_READS[kind]} {_WRITES[kind]}".split():
+            _wrap(kind, name, partial(_recording, is_read=name in _READS[kind].split()))
+    for kind in (Scan, Watch):
+        _wrap(kind, "__anext__", _recording_rows)
+
+
+def _wrap(kind: type, name: str, wrapped: Callable[[FunctionType], object]) -> None:
+    method = vars(kind).get(name)
+    # Leave alone what is wrapped already, and what the test has replaced for the moment.
+    if type(method) is FunctionType and method.__globals__.get("__name__") == kind.__module__:
+        setattr(kind, name, wrapped(method))
 
 
 def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
@@ -216,7 +242,7 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
         except BaseException as error:  # tidy: it is raised again
             call.end(None, type(error).__name__)
             raise
-        call.end(None if isinstance(self, Lock) else answer)
+        call.end(None if isinstance(self, Lock) else bounded_copy(answer))
         return answer
 
     @wraps(method)
@@ -224,10 +250,32 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
         __tracebackhide__ = True
         iterator = method(self, *arguments, **options)
         if (call := _begin_call(self, name, is_read, arguments, options)) is not None:
-            call.end("an iterator; its rows are not recorded")
+            call.end(Items("[", [], "]"))
+            iterator._recorded_call = call
         return iterator
 
     return awaited if inspect.iscoroutinefunction(method) else iterated
+
+
+def _recording_rows(method: FunctionType) -> Callable[..., Any]:
+    """Wrap `__anext__`, so that the answer of a scan or a watch is the rows that the test has taken so far."""
+
+    @wraps(method)
+    async def next_row(self: Any) -> Any:
+        __tracebackhide__ = True
+        if (call := vars(self).get("_recorded_call")) is None:
+            return await method(self)
+        try:
+            row = await method(self)
+        except KvError as error:
+            call.end(call.answer, type(error).__name__)
+            raise
+        if len(call.answer.items) < MAX_KEPT_ITEMS:
+            call.answer.items.append(Items("", [bounded_copy(row.key), bounded_copy(row.value)], separator=": "))
+        call.end(call.answer._replace(size=call.answer.size + 1))
+        return row
+
+    return next_row
 
 
 def _begin_call(
@@ -240,14 +288,12 @@ def _begin_call(
     recorder = vars(client).get("_recorder")
     if recorder is None or recorder.client_id != id(client):
         return None
-    if isinstance(outer := WRITE_OBSERVER.get(), _Call) and outer.end_s is None:  # as `add` calls `txn`
+    if isinstance(outer := WRITE_OBSERVER.get(), _Call) and outer.end_ms is None:  # as `add` calls `txn`
         return None
-    copies = [bounded_copy(argument) for argument in arguments[: 2 * MAX_KEPT_ITEMS]]
-    if len(arguments) > len(copies):
-        copies.append(f"and {len(arguments) - len(copies):,} more")
+    copies = Items("", [bounded_copy(argument) for argument in arguments[:MAX_KEPT_ITEMS]], size=len(arguments))
     named = {name: bounded_copy(value) for name, value in options.items()}
-    line, is_of_controllers = calling_test_line(), isinstance(client, ControllerClient)
-    call = _Call(recorder.name, method, is_read, line, copies, named, time.time(), client, is_of_controllers)
+    router = None if isinstance(client, ControllerClient) else client._router
+    call = _Call(recorder, router, method, is_read, calling_test_line(), copies, named, _now_ms())
     recorder.log._calls.append(call)
-    recorder.log._count += 1
+    recorder.log.count += 1
     return call

@@ -68,6 +68,40 @@ def test_a_workload_and_the_renewals_of_a_lock_are_not_recorded(play):
     calls = play(test).calls
     assert [call.text for call in calls] == ["acquire(door)", "scan(prefix=door)", "release(door)"]
     assert len(calls[0].writes) == 1
+    assert calls[1].keys == ["door"] and calls[1].answer.startswith("[door: ")
+
+
+def test_a_call_has_all_its_keys_or_none(play):
+    async def test(cluster, kv):
+        await kv.get_many(list("abcdef"))
+        await kv.get_many([str(number) for number in range(17)])
+        await kv.txn(txn.put("a", b"b"), when=[txn.check("c", version=0), txn.check("d", version=0)])
+
+    assert [call.keys for call in play(test).calls] == [list("abcdef"), [], list("acd")]
+
+
+def test_a_request_is_shared_even_with_a_call_that_was_dropped(play, monkeypatch):
+    async def test(cluster, kv):
+        for request in (b"twice", b"once", b"twice"):
+            await cluster.controller_client().move(0, 1, request=request)
+
+    monkeypatch.setattr(call_log, "MAX_RECORDED_CALLS", 2)
+    assert [call.writes[0].is_shared for call in play(test).calls] == [False, True]
+
+
+def test_a_call_that_outlives_its_client_keeps_its_write(play):
+    async def add(kv):
+        with pytest.raises(shardkv.Maybe):
+            await kv.add("n", deadline_s=1)
+
+    async def test(cluster, _):
+        async with trio.open_nursery() as nursery, cluster.client() as kv:
+            await kv.add("n")
+            cluster.pause("server-1-0")
+            nursery.start_soon(add, kv)
+            await trio.sleep(0.1)
+
+    assert [call.writes[0].number for call in play(test).calls] == [1, 2]
 
 
 def test_only_the_newest_calls_are_kept(play, monkeypatch):
@@ -89,7 +123,11 @@ def test_a_recorded_client_keeps_its_type_and_can_be_mocked(play):
                 async with cluster.client():  # which must not wrap the mock
                     assert await kv.put("a", b"") == 7
                 kv.put.assert_awaited_once_with("a", b"")
-        await kv.put("real", b"")
+        with mock.patch.object(shardkv.Client, "put", autospec=True, side_effect=shardkv.Client.put) as spy:
+            async with cluster.client():
+                with mock.patch("time.time", side_effect=[]):
+                    await kv.put("real", b"")
+        assert spy.await_count == 1
 
     assert [call.text for call in play(test).calls] == ["put(real, '')"]
 
