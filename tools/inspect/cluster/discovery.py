@@ -318,10 +318,11 @@ def _is_peer_directory(path: Path) -> bool:
     databases = [folder for folder in (path / "log", path / "state") if is_folder(folder)]
     files = [folder / name for folder in databases for name in (DATA_FILE, LOCK_FILE, OWNER_FILE)]
     # With the marker, log/ and state/ may be gone: the next start puts a rescued copy of them back.
-    if len(databases) == 2 or any(os.access(file, os.F_OK) for file in (*files, path / PUT_BACK_MARKER_FILE)):
+    if any(os.access(file, os.F_OK) for file in (*files, path / PUT_BACK_MARKER_FILE)):
         return True
-    # Other programs have a log/ too, as in a copy of /var.
-    return bool(databases) and (parse_peer_name(path.stem) is not None or has_settings(path))
+    # Other programs have such folders too, as in a copy of /var, but they keep their own files in them.
+    is_emptied = len(databases) == 2 and all(map(is_empty_folder, databases))
+    return is_emptied or (bool(databases) and (parse_peer_name(path.stem) is not None or has_settings(path)))
 
 
 def _has_peer_name(path: Path) -> bool:

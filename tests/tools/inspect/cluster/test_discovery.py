@@ -20,6 +20,7 @@ def create(folder, *names):
         "node1/log/syslog",
         "node1/var/log/",
         "app/state/settings.json",
+        "app/log/a.log app/state/",
         "__MACOSX/server-1-0/log/._data.mdb",
         "__MACOSX/data/server-1-0/log/._data.mdb",
     ],
@@ -27,7 +28,7 @@ def create(folder, *names):
 def test_a_stray_folder_changes_nothing(tmp_path, cluster, stray):
     create(tmp_path / cluster, "server-1-0/log/data.mdb", "server-1-0/state/data.mdb")
     before = discover_peers([tmp_path])
-    create(tmp_path, stray)
+    create(tmp_path, *stray.split())
     assert discover_peers([tmp_path]) == before and before.places == (tmp_path / cluster / "server-1-0",)
 
 
