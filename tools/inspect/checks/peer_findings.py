@@ -63,7 +63,8 @@ def damage_kind_and_cause(problem: ProblemKind, gone: list[str]) -> tuple[Findin
     if gone:
         return (
             "missing",
-            f"{join_words(f'{kind}/' for kind in gone)} was deleted, or the directory was not copied completely",
+            f"{join_words(f'{kind}/' for kind in gone)} {'was' if len(gone) == 1 else 'were'} deleted, "
+            "or the directory was not copied completely",
         )
     if problem == "two-peers":
         return "mixed", MOVED_BY_HAND_CAUSE

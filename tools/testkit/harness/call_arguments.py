@@ -18,7 +18,7 @@ from shardkv.wire.replies import Versioned
 MAX_SHOWN_ITEMS, MAX_KEPT_DEPTH = 4, 3
 MAX_KEPT_ITEMS = 16
 """How many items of an outermost container are kept, for their keys. Of inner ones, only those that are shown are."""
-_BRACKETS: dict[type, str] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
+_BRACKETS: dict[type, tuple[str, str]] = {list: ("[", "]"), tuple: ("(", ")"), set: ("{", "}"), frozenset: ("{", "}")}
 _KEPT_WHOLE = (type(None), bool, float, timedelta, ShardConfig)
 
 
