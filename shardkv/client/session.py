@@ -39,8 +39,9 @@ from shardkv.client.group_caller import (
 from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.raftlog.codec import CodecError
+from shardkv.wire.client_ids import new_client_id
 from shardkv.wire.codes import VALUE_TOO_LONG_PHRASE, Code
-from shardkv.wire.limits import MAX_ENCODED_COMMAND_BYTES, MAX_STEPS, MAX_VALUE_BYTES, new_client_id
+from shardkv.wire.limits import MAX_ENCODED_COMMAND_BYTES, MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.wire.protocol import KeyCommand, Method, Transact, encode_command
 from shardkv.wire.replies import (
     Reply,

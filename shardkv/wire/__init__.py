@@ -2,7 +2,8 @@
 
 The modules:
 
-    limits        the limits of fields, their checks, and the ids of clients
+    limits        the limits of fields, and their checks
+    client_ids    the ids of clients
     codes         the codes with which replies begin
     shard_copy    the format of a shard that moves
     protocol      the methods, and the encoding of commands

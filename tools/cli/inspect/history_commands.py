@@ -40,7 +40,7 @@ from shardkv.tools.inspect.text.formatting import (
 )
 from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalLineFormatter
 from shardkv.tools.legacy.names import with_old_keys
-from shardkv.wire.limits import is_shared_client
+from shardkv.wire.client_ids import is_shared_client
 
 if TYPE_CHECKING:
     from shardkv.tools.inspect.history.related_runs import RunsAroundKey

@@ -35,7 +35,6 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.cluster.files.claim import file_ownership_hint, ignore_in_git, refuse_store_or_peer_directory
 from shardkv.tools.cluster.files.peer_file import SETTINGS_FORMAT, read_versioned_toml, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,
@@ -253,6 +252,8 @@ def need_manifest(folder: Path) -> Manifest:
     """Read the manifest of the cluster in `folder`. Raises `SettingsError` if there is none."""
     manifest = read_manifest(folder)
     if manifest is None:
+        from shardkv.tools.cluster.files.claim import file_ownership_hint  # a get or a put starts faster without it
+
         advice = "start one with `shardkv up`, or name another --dir"
         if any(os.path.lexists(folder / part / DATA_FILE) for part in ("", "log", "state")):  # `up` would refuse it
             advice = "it holds an embedded store or one peer's data, and this command needs a cluster's directory"
@@ -304,6 +305,8 @@ def _contents_or_errno(path: Path) -> bytes | int | None:
 def write_manifest(folder: Path, manifest: Manifest) -> None:
     """Store `manifest` as `cluster.toml`, durably, and its tokens if they are not there. Comments in the file stay.
     Raises `SettingsError` if the folder has other data."""
+    from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_store_or_peer_directory  # as in `need_manifest`
+
     values = {
         "format": SETTINGS_FORMAT,
         **toml_values_to_write(FileKind.MANIFEST, manifest, folder),

@@ -29,7 +29,7 @@ from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.messages.progress import ProgressCallback, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
-from shardkv.wire.limits import is_shared_client
+from shardkv.wire.client_ids import is_shared_client
 
 _MOVE_STEP_ORDER = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""

@@ -17,7 +17,7 @@ from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, WriteRun
 from shardkv.tools.inspect.history.writers import WriteSender
-from shardkv.wire.limits import is_shared_client
+from shardkv.wire.client_ids import is_shared_client
 
 MAX_PAUSE_IN_ACCIDENT_MS = 600_000
 """The longest pause within one accident: enough for a stalled download, or for somebody to run a command again."""

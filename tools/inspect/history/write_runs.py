@@ -25,7 +25,7 @@ from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading
 from shardkv.tools.inspect.history.writers import WriteSender
 from shardkv.tools.inspect.messages.progress import ProgressCallback, divert_progress_rows, no_progress, sub_progress
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.wire.limits import is_shared_client
+from shardkv.wire.client_ids import is_shared_client
 
 MAX_PAUSE_IN_RUN_MS = 10_000
 """The longest pause within one run of writes. It equals a client's default deadline."""
