@@ -61,7 +61,9 @@ def collect_incidents(
 def _needed_periods(group: GroupJournals, known: CommittedConfig | None) -> Iterator[tuple[float, float]]:
     """Yield (since, until) for each period in which the group owned a shard, or one was moving to or from it. The
     controllers are always needed, and so is a group while the configuration is unknown."""
-    if not group.gid or known is None:
+    # The controllers' disks that were read may be behind, and then they do not know the group's last move.
+    moved_in = max((shard.num for log in group.logs for shard in (log.facts.shards or {}).values()), default=0)
+    if not group.gid or known is None or moved_in > known.records.posted:
         yield 0, inf
         return
     records = known.records

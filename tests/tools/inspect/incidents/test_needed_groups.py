@@ -14,6 +14,7 @@ from shardkv.tools.inspect.checks.shard_check import committed_config
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.incidents.collect import collect_incidents
+from shardkv.tools.inspect.messages.disk_facts import ShardFacts
 from shardkv.wire.protocol import Put
 from tests.support.disks import put_current_config
 from tests.tools.inspect.helpers import read_in_process
@@ -29,10 +30,10 @@ CRASHED = [[*LEADS, START, WINS], *[[*FOLLOWS, START, AGREES]] * 2]
 STOPPED = [[*LEADS, STOP], *[[*FOLLOWS, STOP]] * 2]
 
 
-def outages(folder, journals, changes):
+def outages(folder, journals, changes, shards=None):
     """Return the outages of group 1, while all peers run that have not stopped. Each of `changes` is (the owner of the
     only shard, when the change began, when it came into force), in seconds. The owner can be a pair: the target of a
-    cancelled change, and the group that kept the shard."""
+    cancelled change, and the group that kept the shard. `shards` replaces what the states say."""
 
     def config_of(num, owner):
         return ShardConfig(num, (owner,), {owner: (f"server-{owner}-0",)})
@@ -53,6 +54,7 @@ def outages(folder, journals, changes):
         disks = read_disk_facts(scope.places)
     for disk in disks:
         disk.facts = replace(disk.facts, running=disk.facts.journal[-1].name != "stop")
+        disk.facts = replace(disk.facts, shards=shards or disk.facts.shards)
     members = classify_disks(disks, scope)
     known = committed_config(members.groups[0]) if changes else None
     incidents = collect_incidents(members, known, [], process_runs_by_disk_path(disks, members, {}))
@@ -85,6 +87,10 @@ def test_a_gap_is_an_outage_only_while_the_group_is_needed(tmp_path, name):
     found = outages(tmp_path, journals, changes)
     listed = [(one.title.removeprefix("Group 1 "), one.since_ms and one.since_ms - NOON_MS) for one in found]
     assert listed == ([wanted] if wanted else [])
+
+
+def test_controllers_that_lack_a_change_of_the_group_hide_no_outage(tmp_path):
+    assert outages(tmp_path, RESTARTED, [(2, 0, 0)], {0: ShardFacts("serving", 2, 2)})
 
 
 @pytest.mark.parametrize("steps_down", [False, True])
