@@ -17,8 +17,8 @@ from shardkv.tools.pytest_plugin.options import is_worker
 
 TITLES_REPORT_ATTR = "shardkv_story"
 """The report attribute that lists the titles of the story's sections. Workers send it along with the report."""
-_attached: list[tuple[Any, Any]] = []
-"""The reports whose `longrepr` has the story at the moment, each with its own `longrepr`."""
+_attached: list[tuple[Any, Any, Any]] = []
+"""The reports whose `longrepr` has the story at the moment, each with its own `longrepr` and the attached one."""
 
 
 def add_to_story(report: pytest.TestReport, title: str, text: str) -> None:
@@ -33,18 +33,19 @@ def _attach(report: Any) -> None:
         return
     story = [(title, text) for title, text in report.sections if title in titles]
     own = report.longrepr
-    _attached.append((report, own))
     if hasattr(own, "addsection"):
         report.longrepr = copy(own)
         report.longrepr.sections = [*own.sections, *((title, text, "-") for title, text in story)]
     else:  # a failure without a traceback
         report.longrepr = str(own) + "".join(f"\n{f' {title} ':-^80}\n{text}" for title, text in story)
+    _attached.append((report, own, report.longrepr))
 
 
 def _detach() -> None:
     while _attached:
-        report, own = _attached.pop()
-        report.longrepr = own
+        report, own, attached = _attached.pop()
+        if report.longrepr is attached:  # another plugin may have replaced it, for example to hide a password
+            report.longrepr = own
 
 
 class _Attacher:

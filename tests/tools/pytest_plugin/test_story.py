@@ -74,6 +74,14 @@ def test_the_terminal_and_the_junit_file_have_each_story_once(tmp_path, monkeypa
 
 
 @pytest.mark.slow
+def test_what_another_plugin_puts_in_place_of_the_traceback_stays(tmp_path):
+    hook = "def pytest_runtest_logreport(report):\n    if report.failed:\n        report.longrepr = 'censored'\n"
+    (tmp_path / "conftest.py").write_text(hook)
+    output = run_test_file(tmp_path, TESTS, "--junitxml=junit.xml", "--basetemp=runs", "-k", "raises", "-rN")
+    assert "censored" in output and "AssertionError: planned" not in output, output
+
+
+@pytest.mark.slow
 def test_files_are_written_where_pytest_was_started(tmp_path):
     run_test_file(tmp_path, TESTS, "-k", "raises", "--sim-events=events.txt", "--sim-reports=reports.jsonl")
     assert (tmp_path / "events.txt").exists() and "planned" in (tmp_path / "reports.jsonl").read_text()
