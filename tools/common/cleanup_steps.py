@@ -17,6 +17,12 @@ import trio
 _STEP_COUNTS_ATTRIBUTE = "_shardkv_steps_before"
 
 
+def wall_time_ms() -> float:
+    """Return the time of a test's steps, calls and error. In a simulation (`World`), it is virtual."""
+    # Not `time.time`, because a test that mocks it has not expected our calls.
+    return time.clock_gettime(time.CLOCK_REALTIME) * 1000
+
+
 def mark_step_count_on_active_error(steps: Sized, time_ms: float | None = None) -> None:
     """Call `mark_step_count_on_error` for each error that is on its way. Call this before appending a step."""
     for error in _active_errors():
@@ -41,7 +47,7 @@ def _active_errors() -> Iterator[BaseException]:
 def mark_step_count_on_error(steps: Sized, error: BaseException, time_ms: float | None = None) -> None:
     """Record on `error` how many `steps` came before it, and the time (by default the wall time), unless that is
     already recorded."""
-    mark = len(steps), int(time.time() * 1000) if time_ms is None else time_ms
+    mark = len(steps), int(wall_time_ms()) if time_ms is None else time_ms
     for leaf in _leaf_exceptions(error):  # a group may be unwrapped or split on its way
         vars(leaf).setdefault(_STEP_COUNTS_ATTRIBUTE, {}).setdefault(id(steps), mark)
 

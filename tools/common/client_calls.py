@@ -21,6 +21,7 @@ class SentWrite:
     shard: int = 0
     number: int = 0
     request: str = ""
+    is_answered: bool = False
     is_shared: bool = False
     """Whether another call has sent the same request, even one that the record has dropped."""
     untraceable: str = ""

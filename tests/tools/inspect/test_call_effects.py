@@ -157,6 +157,9 @@ def test_no_entry_needs_logs_that_are_whole_since_the_call(tmp_path):
     forget_the_past(folder)
     calls[0] = replace(calls[0], begin_ms=calls[-1].end_ms)  # as if the test had set its clock back afterwards
     assert said() == [NOT_KNOWN, NOT_KNOWN, NOT_KNOWN, TOOK_EFFECT, NO_ENTRY, TOOK_EFFECT, NOT_KNOWN]
+    # A write without an answer, as `put_many` can return one, may have reached the log after later calls.
+    unanswered = replace(calls[3], writes=[replace(calls[3].writes[0], is_answered=False)])
+    assert verdicts([*calls[:3], unanswered, *calls[4:]], folder)[4][1][0] == NOT_KNOWN
     for peer in ("server-1-0", "server-1-1"):
         shutil.rmtree(folder / peer)
     assert NO_ENTRY not in said()

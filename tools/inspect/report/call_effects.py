@@ -109,7 +109,8 @@ class _Join:
         # of the group's gap. The entries of all later calls can only follow that entry.
         whole_from = {gid: len(self._calls) for gid, end in self._gap_ends.items() if end}
         for call in (call for call in self._calls if call.end_ms is not None and not call.error):
-            for write in call.writes:
+            # `put_many` also returns if some of its writes are still on their way.
+            for write in (write for write in call.writes if write.is_answered or write.request):
                 # A later repeat proves nothing: it may have been on its way while the call returned.
                 rows = [row for row in self._rows_of(write) if _was_applied(row)]
                 if rows and (gid := rows[0]["gid"]) in whole_from and rows[0]["index"] >= self._gap_ends[gid]:

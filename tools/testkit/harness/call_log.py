@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -23,11 +22,11 @@ from shardkv.client.connecting import _AsyncOnlyContext
 from shardkv.client.lock import Lock
 from shardkv.client.router import Router
 from shardkv.client.scan import Scan
-from shardkv.client.session import WRITE_OBSERVER, SessionHeader, Write
+from shardkv.client.session import WRITE_OBSERVER, Write
 from shardkv.client.watch import Watch
 from shardkv.ctrler.api import ControllerClient
-from shardkv.errors import KvError
-from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
+from shardkv.errors import flatten_exception_group
+from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error, wall_time_ms
 from shardkv.tools.common.client_calls import CONFIGURATION_KEY, ClientCall, RecordedCalls, SentWrite, request_digest
 from shardkv.tools.common.user_code import SourceLine, calling_test_line
 from shardkv.tools.inspect.text.call_values import show_key
@@ -100,12 +99,13 @@ class _Call:
         # A write that was given up before it was sent is begun again, with the same command.
         last = {write.data: write for write in self.running}
         sent = (write for write in self.running if write.uncertain or write.is_answered or last[write.data] is write)
-        return [_sent_write(write.header, self.router.shard_of(write.command.key)) for write in sent]
+        return [_sent_write(write, self.router.shard_of(write.command.key)) for write in sent]
 
-    def end(self, answer: Any, error: str = "") -> None:
+    def end(self, answer: Any, error: BaseException | None = None) -> None:
         """Record how the call has ended, and let go of its data. `answer` is a `bounded_copy`."""
-        self.answer, self.error = answer, error
-        self.end_ms, self.calls_at_end = _now_ms(), self.recorder.log.count
+        # A call on many keys has several tasks, so its cancellation is a group.
+        self.answer, self.error = answer, "" if error is None else type(flatten_exception_group(error)[0]).__name__
+        self.end_ms, self.calls_at_end = wall_time_ms(), self.recorder.log.count
         self.writes = self.sent_writes()
         self.running.clear()
 
@@ -133,22 +133,17 @@ class _Call:
         if self.router is None:
             return [] if self.method in _NOT_ABOUT_THE_CONFIGURATION else [CONFIGURATION_KEY]
         # The arguments of a transaction are its steps. Any other call begins with its keys.
-        copies = [self.arguments] if self.method == "txn" else self.arguments.items[:1]
+        copies: list[Any] = [self.arguments] if self.method == "txn" else self.arguments.items[:1]
         copies += (self.options.get(name) for name in ("key", "keys", "values", "when", "otherwise"))
         if self.method in ("scan", "watch"):
             copies.append(self.answer)
         return list(dict.fromkeys(show_key(key, hide) for copy in copies for key in keys_in_copy(copy)))
 
 
-def _now_ms() -> float:
-    # Not `time.time`, because a test that mocks it has not expected our calls. A world makes both virtual.
-    return time.clock_gettime(time.CLOCK_REALTIME) * 1000
-
-
-def _sent_write(header: SessionHeader, shard: int) -> SentWrite:
-    if not header.client:
+def _sent_write(write: Write, shard: int) -> SentWrite:
+    if not write.header.client:
         return SentWrite(untraceable="with sessions=False, nothing in the log identifies a write")
-    return SentWrite(f"{header.client:x}", shard, header.seq)
+    return SentWrite(f"{write.header.client:x}", shard, write.header.seq, is_answered=write.is_answered)
 
 
 class CallLog:
@@ -203,7 +198,8 @@ def records_calls(make_client: F) -> F:
 async def _watched(connection: Any, faults: Any) -> AsyncIterator[Client]:
     __tracebackhide__ = True
     async with connection as client:
-        faults.calls.watch(client)
+        if issubclass(type(client), Client):  # a test can replace `shardkv.connect`
+            faults.calls.watch(client)
         try:
             yield client
         finally:
@@ -240,7 +236,7 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
         except GeneratorExit:
             raise
         except BaseException as error:  # tidy: it is raised again
-            call.end(None, type(error).__name__)
+            call.end(None, error)
             raise
         call.end(None if isinstance(self, Lock) else bounded_copy(answer))
         return answer
@@ -250,7 +246,7 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
         __tracebackhide__ = True
         iterator = method(self, *arguments, **options)
         if (call := _begin_call(self, name, is_read, arguments, options)) is not None:
-            call.end(Items("[", [], "]"))
+            call.end(Items("[", [], " ..."))
             iterator._recorded_call = call
         return iterator
 
@@ -267,8 +263,13 @@ def _recording_rows(method: FunctionType) -> Callable[..., Any]:
             return await method(self)
         try:
             row = await method(self)
-        except KvError as error:
-            call.end(call.answer, type(error).__name__)
+        except StopAsyncIteration:
+            call.end(call.answer._replace(closing="]"))
+            raise
+        except GeneratorExit:
+            raise
+        except BaseException as error:  # tidy: it is raised again
+            call.end(call.answer, error)
             raise
         if len(call.answer.items) < MAX_KEPT_ITEMS:
             call.answer.items.append(Items("", [bounded_copy(row.key), bounded_copy(row.value)], separator=": "))
@@ -293,7 +294,7 @@ def _begin_call(
     copies = Items("", [bounded_copy(argument) for argument in arguments[:MAX_KEPT_ITEMS]], size=len(arguments))
     named = {name: bounded_copy(value) for name, value in options.items()}
     router = None if isinstance(client, ControllerClient) else client._router
-    call = _Call(recorder, router, method, is_read, calling_test_line(), copies, named, _now_ms())
+    call = _Call(recorder, router, method, is_read, calling_test_line(), copies, named, wall_time_ms())
     recorder.log._calls.append(call)
     recorder.log.count += 1
     return call

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -12,7 +11,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from shardkv.tools.cluster.errors import WrongCall
-from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
+from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error, wall_time_ms
 from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.user_code import calling_test_line
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, KnownExit
@@ -26,7 +25,7 @@ EPISODE_LINE_PREFIX = "churn: "
 
 def now_ms() -> int:
     """Return the wall time in ms. In a simulation (`World`), that time is virtual."""
-    return int(time.time() * 1000)
+    return int(wall_time_ms())
 
 
 class FaultLog:

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from contextlib import asynccontextmanager
 from unittest import mock
 
 import pytest
@@ -69,6 +70,35 @@ def test_a_workload_and_the_renewals_of_a_lock_are_not_recorded(play):
     assert [call.text for call in calls] == ["acquire(door)", "scan(prefix=door)", "release(door)"]
     assert len(calls[0].writes) == 1
     assert calls[1].keys == ["door"] and calls[1].answer.startswith("[door: ")
+
+
+def test_a_scan_shows_how_far_it_has_come(play):
+    async def test(cluster, kv):
+        await kv.put_many({"a": b"1", "b": b"2"})
+        assert [row async for row in kv.scan(prefix="c")] == []
+        await anext(kv.scan())
+        cluster.pause("server-1-0")
+        with trio.move_on_after(1):
+            await anext(kv.scan())
+
+    assert [call.answer or call.error for call in play(test).calls[1:]] == ["[]", "[a: 1 ...", "Cancelled"]
+
+
+def test_a_mocked_clock_or_connect_does_not_disturb_the_record(play, monkeypatch):
+    @asynccontextmanager
+    async def connect(*_, **__):
+        yield object()
+
+    async def test(cluster, kv):
+        with mock.patch("time.time", side_effect=[]), pytest.raises(shardkv.NoKey):
+            async with cluster.client() as other:
+                cluster.heal()
+                await other.get("missing")
+        monkeypatch.setattr(shardkv, "connect", connect)
+        async with cluster.client():
+            pass
+
+    assert [call.error for call in play(test).calls] == ["NoKey"]
 
 
 def test_a_call_has_all_its_keys_or_none(play):
