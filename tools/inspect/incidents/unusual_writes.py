@@ -115,7 +115,7 @@ def _make_incident(destroyed: DestroyedKeys, directory: Path, known_ms: int) -> 
     lasted = format_duration(max(run.last_ms - run.first_ms, 1))
     age = "All of them existed before the first request."
     if destroyed.older < destroyed.count:
-        newer = f"An undo also brings back the {destroyed.count - destroyed.older:,} that were created later."
+        newer = f"An undo also covers the {destroyed.count - destroyed.older:,} that came later."
         age = f"{destroyed.older:,} of them existed before the first request. {newer}"
     is_whole = known_ms <= run.first_ms - MAX_PAUSE_IN_RUN_MS
     return MassWriteIncident(

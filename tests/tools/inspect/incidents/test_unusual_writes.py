@@ -98,7 +98,7 @@ def test_a_run_of_mostly_new_keys_counts_them_all_and_comes_last_with_no_undo_in
     wipe, worker = verdict.incidents
     assert (wipe.keys, wipe.similar, worker.title) == (120, (), "One or more clients deleted 500 keys")
     assert "under job/old/" in wipe.text and "All of them existed before the first request." in wipe.text
-    assert "100 of them existed before the first request. An undo also brings back the " in worker.text
+    assert "100 of them existed before the first request. An undo also covers the " in worker.text
     shown = "\n".join(verdict_lines(verdict))
     assert wipe.undo in shown and worker.text in shown and worker.undo not in shown
 
