@@ -143,7 +143,9 @@ class _Call:
 def _sent_write(write: Write, shard: int) -> SentWrite:
     if not write.header.client:
         return SentWrite(untraceable="with sessions=False, nothing in the log identifies a write")
-    return SentWrite(f"{write.header.client:x}", shard, write.header.seq, is_answered=write.is_answered)
+    # After a redirect, a later attempt may still be on its way.
+    is_answered = write.is_answered and not write.uncertain
+    return SentWrite(f"{write.header.client:x}", shard, write.header.seq, is_answered=is_answered)
 
 
 class CallLog:
@@ -269,7 +271,9 @@ def _recording_rows(method: FunctionType) -> Callable[..., Any]:
         except GeneratorExit:
             raise
         except BaseException as error:  # tidy: it is raised again
-            call.end(call.answer, error)
+            # A watch is often left by a timeout, and its rows then say more than the cancellation.
+            if isinstance(error, Exception) or not call.answer.size:
+                call.end(call.answer, error)
             raise
         if len(call.answer.items) < MAX_KEPT_ITEMS:
             call.answer.items.append(Items("", [bounded_copy(row.key), bounded_copy(row.value)], separator=": "))

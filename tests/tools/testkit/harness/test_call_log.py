@@ -10,12 +10,16 @@ import trio
 
 import shardkv
 from shardkv import txn
+from shardkv.client.session import ShardSession, Write
 from shardkv.raftlog.net.access import REDACTED_TOKEN, Role, Token
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES
 from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from shardkv.tools.testkit.harness import call_log
 from shardkv.tools.testkit.harness.call_arguments import bounded_copy, show_copy
+from shardkv.wire.codes import Code
+from shardkv.wire.protocol import Put
+from shardkv.wire.replies import Reply
 from tests.support.recorded_calls import play_recorded
 
 TOKEN = bytes(range(32)).hex()
@@ -77,11 +81,23 @@ def test_a_scan_shows_how_far_it_has_come(play):
         await kv.put_many({"a": b"1", "b": b"2"})
         assert [row async for row in kv.scan(prefix="c")] == []
         await anext(kv.scan())
+        with trio.move_on_after(1):
+            async with kv.watch("b") as watch:
+                await anext(watch), await anext(watch)
         cluster.pause("server-1-0")
         with trio.move_on_after(1):
             await anext(kv.scan())
 
-    assert [call.answer or call.error for call in play(test).calls[1:]] == ["[]", "[a: 1 ...", "Cancelled"]
+    told = [call.answer or call.error for call in play(test).calls[1:]]
+    assert told == ["[]", "[a: 1 ...", "[b: 2 ...", "Cancelled"]
+
+
+def test_a_write_that_was_redirected_and_then_lost_is_not_answered():
+    write = Write(Put(b"a", b"", None), b"", ShardSession(1))
+    write.begin()
+    write.note(Reply(Code.WRONG_GROUP, (), None), 0)
+    write.uncertain = True
+    assert not call_log._sent_write(write, 0).is_answered
 
 
 def test_a_mocked_clock_or_connect_does_not_disturb_the_record(play, monkeypatch):
