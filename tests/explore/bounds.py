@@ -50,6 +50,8 @@ def command(bounds):
 def main(arguments):
     """Run each search in a process of its own, which frees its memory. Returns the exit code of the first that
     fails."""
+    if {"-h", "--help"} & set(arguments):  # the help exits with 0, which would count as an exhausted search
+        return subprocess.run(command("--help"), check=False).returncode
     codes = []
     for number, bounds in enumerate(LARGE, 1):
         print(f"{number} of {len(LARGE)}: python -m tests.explore {bounds}", flush=True)

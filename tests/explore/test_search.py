@@ -24,6 +24,14 @@ def search(arguments):
     return done.returncode, done.stdout
 
 
+def test_the_help_of_the_large_bounds_claims_no_search(capfd, monkeypatch):
+    monkeypatch.chdir(CHECKOUT)
+    assert bounds.main(["--help"]) == 0
+    output = capfd.readouterr().out
+    assert output.count("usage:") == 1
+    assert "were exhausted" not in output
+
+
 @pytest.mark.parametrize("small", bounds.SMALL)
 def test_small_bounds_are_exhausted_without_a_finding(small):
     code, output = search(small)
