@@ -24,7 +24,7 @@ TARGETS = ("store", "folder", "shared", "peer")
 
 
 @click.command()
-@click.argument("targets", nargs=-1, type=click.Choice(TARGETS), metavar="[store|folder|peer]...")
+@click.argument("targets", nargs=-1, type=click.Choice(TARGETS), metavar=f"[{'|'.join(TARGETS)}]...")
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Decides the load and the states.")
 @click.option(
     "--states", type=click.IntRange(1), help="How many different states.  [default: store 2500, folder and peer 1500]"
