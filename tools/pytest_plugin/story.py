@@ -8,7 +8,7 @@ captured output, so JUnit files and `--show-capture=no` would lack them. For the
 from __future__ import annotations
 
 from collections.abc import Generator
-from copy import copy
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -17,8 +17,8 @@ from shardkv.tools.pytest_plugin.options import is_worker
 
 TITLES_REPORT_ATTR = "shardkv_story"
 """The report attribute that lists the titles of the story's sections. Workers send it along with the report."""
-_attached: list[tuple[Any, Any, Any]] = []
-"""The reports whose `longrepr` has the story at the moment, each with its own `longrepr` and the attached one."""
+_attached = ExitStack()
+"""The stories that are in a `longrepr` at the moment. Closing the stack takes them out again."""
 
 
 def add_to_story(report: pytest.TestReport, title: str, text: str) -> None:
@@ -34,18 +34,22 @@ def _attach(report: Any) -> None:
     story = [(title, text) for title, text in report.sections if title in titles]
     own = report.longrepr
     if hasattr(own, "addsection"):
-        report.longrepr = copy(own)
-        report.longrepr.sections = [*own.sections, *((title, text, "-") for title, text in story)]
+        # Not a copy: another plugin may edit it meanwhile, for example to hide a password.
+        sections = [(title, text, "-") for title, text in story]
+        own.sections.extend(sections)
+        _attached.callback(_remove_sections, own, sections)
     else:  # a failure without a traceback
         report.longrepr = str(own) + "".join(f"\n{f' {title} ':-^80}\n{text}" for title, text in story)
-    _attached.append((report, own, report.longrepr))
+        _attached.callback(_restore_longrepr, report, own, report.longrepr)
 
 
-def _detach() -> None:
-    while _attached:
-        report, own, attached = _attached.pop()
-        if report.longrepr is attached:  # another plugin may have replaced it, for example to hide a password
-            report.longrepr = own
+def _remove_sections(longrepr: Any, sections: list[tuple[str, str, str]]) -> None:
+    longrepr.sections = [section for section in longrepr.sections if section not in sections]
+
+
+def _restore_longrepr(report: Any, own: Any, attached: str) -> None:
+    if report.longrepr is attached:  # another plugin may have replaced it
+        report.longrepr = own
 
 
 class _Attacher:
@@ -76,10 +80,10 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 @pytest.hookimpl(trylast=True)  # after JUnit's. That of pytest-html is `trylast` too, and comes even later
 def pytest_runtest_logreport() -> None:
     """Detach the story that the JUnit file has got."""
-    _detach()
+    _attached.close()
 
 
 @pytest.hookimpl(tryfirst=True)  # before the short summary, and those of other plugins
 def pytest_terminal_summary() -> None:
     """Detach the stories that the terminal has shown."""
-    _detach()
+    _attached.close()

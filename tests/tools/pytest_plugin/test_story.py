@@ -74,8 +74,11 @@ def test_the_terminal_and_the_junit_file_have_each_story_once(tmp_path, monkeypa
 
 
 @pytest.mark.slow
-def test_what_another_plugin_puts_in_place_of_the_traceback_stays(tmp_path):
-    hook = "def pytest_runtest_logreport(report):\n    if report.failed:\n        report.longrepr = 'censored'\n"
+@pytest.mark.parametrize(
+    "change", ["longrepr = 'censored'", "longrepr.chain = []; report.longrepr.addsection('censored', '')"]
+)
+def test_what_another_plugin_changes_in_the_traceback_stays(tmp_path, change):
+    hook = f"def pytest_runtest_logreport(report):\n    if report.failed:\n        report.{change}\n"
     (tmp_path / "conftest.py").write_text(hook)
     output = run_test_file(tmp_path, TESTS, "--junitxml=junit.xml", "--basetemp=runs", "-k", "raises", "-rN")
     assert "censored" in output and "AssertionError: planned" not in output, output
