@@ -271,8 +271,9 @@ def _recording_rows(method: FunctionType) -> Callable[..., Any]:
         except GeneratorExit:
             raise
         except BaseException as error:  # tidy: it is raised again
-            # A watch is often left by a timeout, and its rows then say more than the cancellation.
-            if isinstance(error, Exception) or not call.answer.size:
+            # A watch has no end and is often left by a timeout, so its rows say more than the cancellation.
+            is_left_watch = isinstance(self, Watch) and call.answer.size and not isinstance(error, Exception)
+            if not is_left_watch:
                 call.end(call.answer, error)
             raise
         if len(call.answer.items) < MAX_KEPT_ITEMS:

@@ -92,6 +92,19 @@ def test_a_scan_shows_how_far_it_has_come(play):
     assert told == ["[]", "[a: 1 ...", "[b: 2 ...", "Cancelled"]
 
 
+def test_a_scan_that_hangs_after_its_first_rows_shows_its_timeout(play):
+    async def test(cluster, kv):
+        await kv.put_many({f"k{number}": b"1" for number in range(10)})
+        scan = kv.scan()
+        scan._page_rows = 2
+        with trio.move_on_after(3):
+            async for _ in scan:
+                cluster.pause("server-1-0")
+
+    call = play(test).calls[-1]
+    assert call.error == "Cancelled" and call.end_ms - call.begin_ms >= 2999
+
+
 def test_a_write_that_was_redirected_and_then_lost_is_not_answered():
     write = Write(Put(b"a", b"", None), b"", ShardSession(1))
     write.begin()
