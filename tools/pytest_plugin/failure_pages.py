@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 from time import monotonic, process_time  # bound now, because a failed test's patch of `time` is still in force
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import finalize
 
 import pytest
 
@@ -77,7 +77,8 @@ def save_failure_for_page(item: pytest.Item, call: Any, report: pytest.TestRepor
     with _catching_page_errors(page):
         from shardkv.tools.pytest_plugin.failure_facts import prepare_page
 
-        pages.waiting[report] = prepare_page(item, call, report, subjects)
+        pages.waiting[id(report)] = prepare_page(item, call, report, subjects)
+        finalize(report, pages.waiting.pop, id(report), None)
 
 
 @contextmanager
@@ -145,8 +146,9 @@ class _FailurePages:
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config
-        self.waiting: WeakKeyDictionary[pytest.TestReport, _Draw] = WeakKeyDictionary()
-        """The function that draws the page, for each report that may still be logged."""
+        self.waiting: dict[int, _Draw] = {}
+        """The function that draws the page, for each report that may still be logged. The key is the report's `id`,
+        because the report of a subtest is not hashable."""
         self._drawn: set[str] = set()
         self._written: dict[str, Path] = {}
         self._left_out = 0
@@ -157,7 +159,7 @@ class _FailurePages:
         `--sim-executor`."""
         if (page := getattr(report, PAGE_REPORT_ATTR, None)) is None:
             return
-        draw = self.waiting.pop(report, None)
+        draw = self.waiting.pop(id(report), None)
         if not report.failed:  # a plugin has changed its mind, and will run the test again
             delattr(report, PAGE_REPORT_ATTR)
             return

@@ -85,6 +85,23 @@ def test_what_another_plugin_changes_in_the_traceback_stays(tmp_path, change):
 
 
 @pytest.mark.slow
+def test_a_failed_subtest_is_reported_while_reports_that_were_never_logged_still_exist(tmp_path):
+    keeper = """
+import pytest
+
+reports = []
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    reports.append((yield))
+    return reports[-1]
+"""
+    (tmp_path / "conftest.py").write_text(keeper)
+    output = run_test_file(tmp_path, TESTS, "--shrink", "-k", "raises or subtest")
+    assert "no page: the test goes on after a failed subtest" in output and "TypeError" not in output, output
+
+
+@pytest.mark.slow
 def test_files_are_written_where_pytest_was_started(tmp_path):
     run_test_file(tmp_path, TESTS, "-k", "raises", "--sim-events=events.txt", "--sim-reports=reports.jsonl")
     assert (tmp_path / "events.txt").exists() and "planned" in (tmp_path / "reports.jsonl").read_text()
