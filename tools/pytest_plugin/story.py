@@ -7,7 +7,7 @@ captured output, so JUnit files and `--show-capture=no` would lack them. For the
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Container, Generator
 from contextlib import ExitStack
 from typing import Any
 
@@ -35,16 +35,15 @@ def _attach(report: Any) -> None:
     own = report.longrepr
     if hasattr(own, "addsection"):
         # Not a copy: another plugin may edit it meanwhile, for example to hide a password.
-        sections = [(title, text, "-") for title, text in story]
-        own.sections.extend(sections)
-        _attached.callback(_remove_sections, own, sections)
+        own.sections.extend((title, text, "-") for title, text in story)
+        _attached.callback(_remove_sections, own, titles)
     else:  # a failure without a traceback
         report.longrepr = str(own) + "".join(f"\n{f' {title} ':-^80}\n{text}" for title, text in story)
         _attached.callback(_restore_longrepr, report, own, report.longrepr)
 
 
-def _remove_sections(longrepr: Any, sections: list[tuple[str, str, str]]) -> None:
-    longrepr.sections = [section for section in longrepr.sections if section not in sections]
+def _remove_sections(longrepr: Any, titles: Container[str]) -> None:
+    longrepr.sections = [section for section in longrepr.sections if section[0] not in titles]
 
 
 def _restore_longrepr(report: Any, own: Any, attached: str) -> None:

@@ -85,6 +85,18 @@ def test_what_another_plugin_changes_in_the_traceback_stays(tmp_path, change):
 
 
 @pytest.mark.slow
+def test_a_story_that_another_plugin_has_edited_is_shown_once(tmp_path):
+    hook = """
+def pytest_runtest_logreport(report):
+    if report.failed:
+        report.longrepr.sections = [(title, text + " edited", line) for title, text, line in report.longrepr.sections]
+"""
+    (tmp_path / "conftest.py").write_text(hook)
+    output = run_test_file(tmp_path, TESTS, "--junitxml=junit.xml", "--basetemp=runs", "-k", "raises")
+    assert commands_in(output) == [1, 0, 0, 0], output
+
+
+@pytest.mark.slow
 def test_a_failed_subtest_is_reported_while_reports_that_were_never_logged_still_exist(tmp_path):
     keeper = """
 import pytest
