@@ -1,5 +1,4 @@
-"""5D: the controller on a replicated store, with peers of it down (the seed write-up's extension; its availability
-list)."""
+"""5D: the controller on a replicated store, with peers of it down. See docs/internals/lab-5d.md."""
 
 from __future__ import annotations
 
@@ -197,4 +196,4 @@ LAB_5D: dict[str, Scenario] = {
     "Partitioned leader 5D": partitioned_leader_5d,
     "All killed in a move 5D": all_killed_in_a_move_5d,
 }
-"""The seed write-up's, and its availability list. All need a replicated store but the first."""
+"""The test of extension 5D, then our own tests of availability. All but the first need a replicated store."""

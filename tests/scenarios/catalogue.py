@@ -17,7 +17,7 @@ from tests.scenarios.sharded import LAB_5A, LAB_5B, LAB_5C
 from tests.scenarios.sharded_lab import KVRAFT_3, KVRAFT_5, KVRAFT_5_ONE_DOWN, KVRAFT_7, KVSRV
 
 Official = tuple[float, int, int]
-"""Seconds, RPCs and operations of the staff's solution (5D: of the seed write-up)."""
+"""Seconds, RPCs and operations of the staff's solution (5D: as the extension's author reports them)."""
 
 OFFICIAL: dict[str, Official] = {
     "TestSpeed4B": (15.9, 3169, 0),
