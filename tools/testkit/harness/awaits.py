@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.tools.cluster.errors import WrongCall
+from shardkv.tools.testkit.harness import call_log
 
 T = TypeVar("T")
 
@@ -48,7 +49,7 @@ class MissingAwaitDetector:
                 warn(call)
 
         setattr(warnings, UNAWAITED_COROUTINE_HOOK, on_drop)
-        sys.set_coroutine_origin_tracking_depth(max(depth, 1))
+        sys.set_coroutine_origin_tracking_depth(max(depth, 2))  # the caller, and perhaps a wrapper of ours
         try:
             yield
         finally:
@@ -72,10 +73,9 @@ class MissingAwaitDetector:
 
 def _format_missing_await(call: CoroutineType[Any, Any, Any]) -> str:
     text = f"{call.__name__}() had no effect: it needs `await`"
-    if not call.cr_origin:  # origins are tracked only in the test's own thread
-        return text
-    file, line, _ = call.cr_origin[0]
-    return f"{text} ({file}:{line})"
+    # Origins are tracked only in the test's own thread. A recorded client's wrapper makes the coroutine for its caller.
+    places = [f"{file}:{line}" for file, line, _ in call.cr_origin or () if file != call_log.__file__]
+    return f"{text} ({places[0]})" if places else text
 
 
 def explain_wrong_loop(cluster_class: type[T]) -> type[T]:

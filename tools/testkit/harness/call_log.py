@@ -244,6 +244,12 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
         return answer
 
     @wraps(method)
+    def called(self: Any, /, *arguments: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        method(self, *arguments, **options).close()  # runs nothing, but wrong arguments fail here and not at `await`
+        return awaited(self, *arguments, **options)
+
+    @wraps(method)
     def iterated(self: Any, /, *arguments: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         iterator = method(self, *arguments, **options)
@@ -252,7 +258,16 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
             iterator._recorded_call = call
         return iterator
 
-    return awaited if inspect.iscoroutinefunction(method) else iterated
+    return _mark_as_coroutine_function(called) if inspect.iscoroutinefunction(method) else iterated
+
+
+def _mark_as_coroutine_function(function: F) -> F:
+    """Make `inspect.iscoroutinefunction`, and so `unittest.mock`, accept a plain function that returns a coroutine."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:  # In 3.11 `inspect` reads only this flag. The call ignores it: an instruction is what makes a coroutine.
+        function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
+    return function
 
 
 def _recording_rows(method: FunctionType) -> Callable[..., Any]:

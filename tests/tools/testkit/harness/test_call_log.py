@@ -16,6 +16,7 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES
 from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from shardkv.tools.testkit.harness import call_log
+from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 from shardkv.tools.testkit.harness.call_arguments import bounded_copy, show_copy
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Put
@@ -189,6 +190,46 @@ def test_a_recorded_client_keeps_its_type_and_can_be_mocked(play):
         assert spy.await_count == 1
 
     assert [call.text for call in play(test).calls] == ["put(real, '')"]
+
+
+def test_wrong_arguments_raise_at_the_call_and_are_not_recorded(play):
+    async def test(cluster, kv):
+        for call, words in (
+            (lambda: kv.put("a"), r"Client.put\(\) missing 1 required positional argument: 'value'"),
+            (lambda: kv.get("a", timeout=1), "unexpected keyword argument 'timeout'"),
+            (lambda: kv.lock("door", ttl=1).acquire(1), "takes 1 positional argument"),
+            (lambda: cluster.controller_client().move(0), "'gid'"),
+        ):
+            with pytest.raises(TypeError, match=words):
+                call()
+        await kv.put("a", b"1", version=0)
+        await kv.put("a", b"2", 1)
+
+    assert [call.text for call in play(test).calls] == ["put(a, 1, version=0)", "put(a, 2, 1)"]
+
+
+def test_the_autospec_of_a_recorded_client_is_async_and_checks_arguments(play):
+    async def test(cluster, kv):
+        for model in (kv, shardkv.Client):
+            fake = mock.create_autospec(model, instance=True)
+            await fake.put("a", b"")
+            fake.put.assert_awaited_once_with("a", b"")
+            with pytest.raises(TypeError):
+                await fake.put("a")
+
+    assert not play(test).calls
+
+
+def test_a_missing_await_of_a_recorded_call_is_reported_once_with_the_line_of_the_test(play):
+    reported, lines = [], []
+
+    async def test(cluster, kv):
+        awaits = MissingAwaitDetector(reported.append)
+        with awaits.watching():
+            awaits.watch(kv).put("a", b""), lines.append(inspect.currentframe().f_lineno)
+
+    assert not play(test).calls
+    assert reported == [f"put() had no effect: it needs `await` ({__file__}:{lines[0]})"]
 
 
 def test_every_public_call_of_a_client_is_recorded():
