@@ -65,7 +65,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
 
         with open_progress_bar("the writes") as progress:
             progress(0, 1)
-            report = VerdictWithMassWrites(found, read_peer_traces(found))
+            report = VerdictWithMassWrites(found, read_peer_traces(found), progress)
         found = report.verdict
         # The page comes before the text, because a closed pipe, as with `| head`, ends the command.
         try:
@@ -83,7 +83,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
     elif all(peer.gid is None for peer in found.peers) and [one.severity for one in found.findings] == ["unchecked"]:
         click.echo(escape_unprintable(f"Nothing could be checked: {finding_title(found.findings[0], found)}"))
     else:
-        for line in verdict_lines(found, further):
+        for line in verdict_lines(found, further, report.caveats if report else ()):
             click.echo(_wrap_line(escape_unprintable(line)))
     if report is not None:
         for limit in report.limits:

@@ -59,8 +59,8 @@ class MassWriteIncident(Incident):
     """A run that deleted or overwrote many keys. The JSON has none of the fields that this class adds.
 
     `place` and `key_range` are phrases, such as "under user/" and "from user/1 to user/9". `is_mostly_new` means that
-    most of the keys were created after the run began. The largest run of a kind and top prefix has the others in
-    `similar`. Those are incidents too, with `is_folded` set.
+    most of the keys were created after the run began. The largest run of a kind, author and top prefix has the others
+    in `similar`. Those are incidents too, with `is_folded` set.
     """
 
     place: str = ""

@@ -41,6 +41,11 @@ class WriteActivity:
     compacted: set[int] = field(default_factory=set)
     limits: list[str] = field(default_factory=list)
 
+    @property
+    def complete_from_ms(self) -> int:
+        """The time from which compaction has removed no write of a group that has any left, or 0."""
+        return max((self.ticks[gid][0].time_ms for gid in self.compacted if self.ticks[gid]), default=0)
+
 
 def read_activity(groups: Mapping[int, GroupHistory]) -> WriteActivity:
     """Count the write requests of the shard groups in `groups`, whose traces must have been read. Each log index counts

@@ -24,6 +24,7 @@ from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_activity import TIME_BUCKET_MS, TimeBucket, WriteActivity
 from shardkv.tools.inspect.history.write_run_names import undo_command
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, MAX_PUT_TO_LOAD_GAP_MS, list_runs
+from shardkv.tools.inspect.messages.progress import ProgressCallback, sub_progress
 from shardkv.tools.inspect.text.formatting import format_duration, quote_bytes
 
 MIN_KEYS_FOR_INCIDENT = 100
@@ -35,26 +36,33 @@ _TIME_OF_BUCKET = attrgetter("time_ms")
 
 
 def mass_write_incidents(
-    peers: PeerCache, groups: Mapping[int, GroupHistory], activity: WriteActivity, directory: Path
+    peers: PeerCache,
+    groups: Mapping[int, GroupHistory],
+    activity: WriteActivity,
+    directory: Path,
+    progress: ProgressCallback,
 ) -> tuple[list[Incident], list[str]]:
     """Return the incidents for mass deletes and overwrites, and warnings about what the search may have missed.
     `directory` is the cluster's directory, for the undo command."""
     written = {gid: groups[gid] for gid, ticks in activity.ticks.items() if ticks}
     found: list[DestroyedKeys] = []
     unknown: list[str] = []
-    try:
-        for period in _periods_to_replay(activity):
+    periods = _periods_to_replay(activity)
+    for number, period in enumerate(periods):
+        of_period = sub_progress(progress, number, len(periods))
+        try:
             with closing(DestroyedKeyCounter(period[0])) as counter:
-                listing = list_runs(written, peers.shards, names=peers.token_names, around=period, observer=counter)
+                listing = list_runs(
+                    written, peers.shards, names=peers.token_names, around=period, progress=of_period, observer=counter
+                )
                 large = [one for one in counter.totals() if one.older >= MIN_KEYS_FOR_INCIDENT]
             found += large
             unknown += [*listing.limits, *listing.commit_limits(one.run for one in large)]
-    except sqlite3.OperationalError as error:
-        unknown.append(f"the writes that did not fit into a temporary file ({error}): set TMPDIR")
-    known_ms = max((activity.ticks[gid][0].time_ms for gid in activity.compacted if activity.ticks[gid]), default=0)
+        except (sqlite3.OperationalError, OSError) as error:  # `list_runs` has temporary files too
+            unknown.append(f"the writes that did not fit into a temporary file ({error}): set TMPDIR")
     incidents: list[Incident] = []
     for alike in _similar_runs(found):
-        largest, *others = (_make_incident(one, directory, known_ms) for one in alike)
+        largest, *others = (_make_incident(one, directory, activity.complete_from_ms) for one in alike)
         similar = tuple(replace(one, is_folded=True) for one in others)
         incidents += [replace(largest, similar=similar), *similar]
     return incidents, [f"not known to the search for mass writes: {limit}" for limit in dict.fromkeys(unknown)]
@@ -90,12 +98,14 @@ def _busy_periods(ticks: Sequence[TimeBucket]) -> Iterator[tuple[int, int]]:
 
 
 def _similar_runs(found: Sequence[DestroyedKeys]) -> list[list[DestroyedKeys]]:
-    """Group the runs by their kind and the top prefixes of their keys. Each group begins with its largest, and then its
-    latest run."""
+    """Group the runs by their kind, their author and the top prefixes of their keys. Each group begins with its
+    largest, and then its latest run."""
     alike: dict[tuple[object, ...], list[DestroyedKeys]] = defaultdict(list)
     for one in sorted(found, key=lambda one: (one.count, one.run.first_ms), reverse=True):
-        # A run of mostly new keys ranks last, and must not take the others there.
-        alike[one.run.kind, _top_prefix(one.lowest), _top_prefix(one.highest), one.is_mostly_new].append(one)
+        prefixes = _top_prefix(one.lowest), _top_prefix(one.highest)
+        # The author is the token's name and not the client, which is new each time that a job starts. A run of mostly
+        # new keys ranks last, and must not take the others there.
+        alike[one.run.kind, one.run.by, prefixes, one.is_mostly_new].append(one)
     return list(alike.values())
 
 

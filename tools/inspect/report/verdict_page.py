@@ -4,10 +4,11 @@ assembles its parts."""
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from shardkv.shell import command
 from shardkv.tools.common.client_calls import CallEffects
 from shardkv.tools.common.failure_page import page_with_failure, step_cards
 from shardkv.tools.common.page import Grid, Note, Page
@@ -19,8 +20,9 @@ from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces, readable_traces
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord, read_record
-from shardkv.tools.inspect.history.write_activity import read_activity
+from shardkv.tools.inspect.history.write_activity import WriteActivity, read_activity
 from shardkv.tools.inspect.incidents.unusual_writes import mass_write_incidents
+from shardkv.tools.inspect.messages.progress import no_progress
 from shardkv.tools.inspect.report.call_effects import join_calls_with_logs
 from shardkv.tools.inspect.report.calls_page import page_with_calls
 from shardkv.tools.inspect.report.failed_test_page import failure_moment
@@ -36,10 +38,11 @@ from shardkv.tools.inspect.report.verdict_text import (
     finding_title,
     headline,
     peer_table_row,
+    peers_in_table_order,
     short_headline,
     unrecorded_outage_caveat,
 )
-from shardkv.tools.inspect.text.formatting import escape_unprintable
+from shardkv.tools.inspect.text.formatting import escape_unprintable, format_time
 from shardkv.tools.inspect.timeline.merge_events import Event, configurations, timeline_events
 from shardkv.tools.inspect.timeline.scenario_events import merge_scenario
 
@@ -61,10 +64,11 @@ def read_peer_traces(verdict: Verdict) -> list[PeerTrace]:
 class VerdictWithMassWrites:
     """A verdict, extended by a scan of all log entries for mass writes, from which the HTML page is built.
 
-    `verdict` has those mass writes among its incidents, and `limits` says where some may have been missed.
+    `verdict` has those mass writes among its incidents, and `limits` say what the search could not read. `caveats` say
+    what it does not cover even on intact disks.
     """
 
-    def __init__(self, verdict: Verdict, traces: Sequence[PeerTrace]) -> None:
+    def __init__(self, verdict: Verdict, traces: Sequence[PeerTrace], progress: ProgressCallback = no_progress) -> None:
         self._traces, self._groups = traces, group_histories(traces)
         others = [Path(peer.place) for peer in verdict.peers if all(Path(peer.place) != one.place for one in traces)]
         self._old = old_disk_traces(
@@ -75,8 +79,9 @@ class VerdictWithMassWrites:
         self._activity = read_activity(self._groups)
         # The undo command takes one directory, which must have the peers of all groups.
         directory = self._paths[0] if len(self._paths) == 1 else Path("DIR")
-        mass, limits = mass_write_incidents(self._disks, self._groups, self._activity, directory)
+        mass, limits = mass_write_incidents(self._disks, self._groups, self._activity, directory, progress)
         self.limits = [*self._activity.limits, *limits]
+        self.caveats = list(_search_caveats(self._activity, directory))
         self.verdict = replace(verdict, incidents=rank_incidents([*verdict.incidents, *mass]))
         self.effects = CallEffects()
         """What the logs made of the calls of a failed test, once its page is built."""
@@ -107,7 +112,7 @@ class VerdictWithMassWrites:
     def _with_verdict(self, whole: Page) -> Page:
         verdict = self.verdict
         peers = Grid("Peers", PEER_TABLE_COLUMNS, 2)
-        for peer in verdict.peers:
+        for peer in peers_in_table_order(verdict):
             peers.add(*peer_table_row(peer, verdict), bad=peer.name in verdict.suspects)
         notes = [
             Note(
@@ -130,6 +135,7 @@ class VerdictWithMassWrites:
                 *unrecorded_outage_caveat(verdict),
                 *map(escape_unprintable, self.limits),
                 *(f"In {gap}." for gap in verdict.gaps),
+                *map(escape_unprintable, self.caveats),
             ],
             notes=notes,
             blocks=[*whole.blocks, peers],
@@ -157,18 +163,28 @@ class VerdictWithMassWrites:
         cards = CardBuilder(axis, found, configs, excerpt.fork_times, self._paths)
         return replace(
             build_timeline_page(traces, found, configs, browser, old, excerpt.forks, self._activity, record),
-            headline=_incident_headline(incidents),
+            headline=_incident_headline(incidents, is_complete=not self.limits),
             incidents=[cards.incident(one) for one in incidents],
             lists=steps | cards.other_card_sections(verdict.incidents),
             doubts=doubts,
         )
 
 
-def _incident_headline(incidents: Sequence[Incident]) -> str:
+def _search_caveats(activity: WriteActivity, directory: Path) -> Iterator[str]:
+    """Yield sentences that say which writes the search for mass writes does not cover."""
+    if activity.ticks:  # only the log of a shard group has clients' writes
+        history = command("shardkv inspect history", directory)
+        yield f"Loops of single puts or transactions may be missed. `{history}` lists them."
+    if activity.compacted:
+        before = f" before {format_time(known_ms)}" if (known_ms := activity.complete_from_ms) else ""
+        yield f"Mass writes{before} may be missed, because older entries are compacted."
+
+
+def _incident_headline(incidents: Sequence[Incident], *, is_complete: bool) -> str:
     """Return the page's headline: the title of the worst incident, usually followed by that of the worst incident of
-    another kind."""
+    another kind. `is_complete` says that the search for mass writes could read all that it needed."""
     if not incidents:
-        return "No incident was found on these disks."
+        return "No incident was found on these disks." if is_complete else "The search for incidents is incomplete."
     first = incidents[0]
     others = [one for one in incidents if one.kind != first.kind]
     # How a run ended explains an unfinished change, but no earlier incident.
@@ -191,11 +207,11 @@ def _paths_for_suggested_commands(places: Sequence[Path]) -> list[Path]:
 def verdict_page(
     verdict: Verdict,
     traces: Sequence[PeerTrace],
-    progress: ProgressCallback = lambda done, total: None,
+    progress: ProgressCallback = no_progress,
     *,
     redact: bool = False,
 ) -> Page:
     """Build the HTML page for `verdict` and `traces`, through a `VerdictWithMassWrites`. `redact` replaces each value
     by a salted hash."""
     progress(0, 1)
-    return VerdictWithMassWrites(verdict, traces).page(redact=redact)
+    return VerdictWithMassWrites(verdict, traces, progress).page(redact=redact)

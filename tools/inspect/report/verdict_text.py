@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
 
+from shardkv.places import parse_peer_name
 from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict
-from shardkv.tools.inspect.checks.incident import MassWriteIncident, distinct_incidents
+from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident, distinct_incidents
 from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 PEER_TABLE_COLUMNS = ("peer", "state", "term", "last entry", "committed")
@@ -98,6 +99,14 @@ def _count_peers(disks: Iterable[InspectedPeer], verdict: Verdict) -> int:
     return len({(disk.gid, disk.peer) if verdict.cluster else disk.place for disk in disks})
 
 
+def peers_in_table_order(verdict: Verdict) -> list[InspectedPeer]:
+    """Return the verdict's peers by the numbers in their names. Old disks and those with other names come last."""
+    return sorted(
+        verdict.peers,
+        key=lambda peer: (not parse_peer_name(peer.name), parse_peer_name(peer.name.partition(".")[0]) or ()),
+    )
+
+
 def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
     """Return the cells of `peer` for the table of peers, in the order of `PEER_TABLE_COLUMNS`."""
     state = {None: "not usable", True: "running", False: "stopped"}[peer.running]
@@ -141,9 +150,23 @@ def _format_crash_counts(verdict: Verdict) -> str:
     return f"The journals record {pluralize(sum(counts.values()), 'crash', 'crashes')}{who}."
 
 
+def _worst_incidents_and_latest_outages(incidents: Sequence[Incident]) -> list[Incident]:
+    """Return the first of the ranked `incidents`, and then the latest outage with a recorded end and the latest without
+    one, unless they are among those."""
+    worst = incidents[:MAX_INCIDENTS_LISTED]
+    outages = [one for one in incidents if one.kind == "outage"]
+    latest = (
+        max(alike, key=lambda one: one.until_ms or one.latest_ms or one.since_ms or one.earliest_ms or 0)
+        for ongoing in (True, False)
+        if (alike := [one for one in outages if one.ongoing == ongoing])
+    )
+    return [*worst, *(one for one in latest if one not in worst)]
+
+
 def _incident_lines(verdict: Verdict) -> Iterator[str]:
     incidents = distinct_incidents(verdict.incidents)
-    for one in incidents[:MAX_INCIDENTS_LISTED]:
+    listed = _worst_incidents_and_latest_outages(incidents)
+    for one in listed:
         when = ""
         if one.since_ms:
             when = f", from {format_time(one.since_ms)}{' or earlier' * bool(one.doubt)}"
@@ -158,7 +181,7 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
             # The undo of a queue would bring back all its finished jobs.
             if not one.is_mostly_new:
                 yield f"  {'to undo it:':<14}`{one.undo}`"
-    if (more := len(incidents) - MAX_INCIDENTS_LISTED) > 0:
+    if more := len(incidents) - len(listed):
         yield f"incident  and {more} more, which --json and --html list"
 
 
@@ -172,14 +195,15 @@ def unrecorded_outage_caveat(verdict: Verdict) -> list[str]:
     return ["An outage that still goes on may not be on the disks yet: see `shardkv status`."] if is_running else []
 
 
-def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]:
+def verdict_lines(verdict: Verdict, further: str | None = None, caveats: Iterable[str] = ()) -> Iterator[str]:
     """Yield the whole verdict as lines for a terminal. If mass writes were not searched for, `further` is the command
-    to suggest for that."""
+    to suggest for that. Otherwise `caveats` say what the search does not cover."""
     yield headline(verdict)
     yield from _incident_lines(verdict)
     yield from unrecorded_outage_caveat(verdict)
     if further:
         yield f"Not looked for: mass deletes and overwriting loads. `{further}` finds them."
+    yield from caveats
     needs_space = True
     for finding in verdict.findings:
         its_details = list(finding_details(finding))
@@ -198,7 +222,7 @@ def verdict_lines(verdict: Verdict, further: str | None = None) -> Iterator[str]
 
 
 def _peer_table(verdict: Verdict) -> Iterator[str]:
-    rows = [PEER_TABLE_COLUMNS, *(peer_table_row(peer, verdict) for peer in verdict.peers)]
+    rows = [PEER_TABLE_COLUMNS, *(peer_table_row(peer, verdict) for peer in peers_in_table_order(verdict))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

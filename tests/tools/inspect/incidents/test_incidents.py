@@ -21,6 +21,7 @@ from shardkv.tools.cli.inspect import verdict_commands
 from shardkv.tools.common.failure import fail
 from shardkv.tools.demos.stories import simulate_story_to_disks
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
+from shardkv.tools.inspect.checks.findings import InspectedPeer, Verdict
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
@@ -29,6 +30,7 @@ from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.report import verdict_page
 from shardkv.tools.inspect.report.timeline_page import build_timeline_page
 from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
+from shardkv.tools.inspect.report.verdict_text import verdict_lines
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
 from tests.tools.inspect import peer_builder
@@ -258,6 +260,39 @@ def test_shard_groups_rank_before_the_controllers_and_then_proven_outages_before
         Incident("outage", "the controllers", groups=(0,), since_ms=1, ongoing=True),
     ]
     assert list(rank_incidents(reversed(ranked))) == ranked
+
+
+OLD_OUTAGES = [
+    Incident("outage", f"old {n}", groups=(1,), since_ms=n * 10**6, until_ms=n * 10**6 + 9000 - n) for n in range(1, 6)
+]
+SHORT = Incident("outage", "short", groups=(1,), since_ms=10**8, until_ms=10**8 + 2000)
+BOUNDED = Incident("outage", "bounded", groups=(1,), earliest_ms=1, latest_ms=10**9, doubt="idle")
+LASTING = Incident("outage", "lasting", groups=(0,), since_ms=10**7, ongoing=True)
+
+
+@pytest.mark.parametrize(
+    ("newer", "rest"),
+    [
+        ([], ["old 5"]),
+        ([SHORT], ["short", "and 1 more"]),
+        ([SHORT, BOUNDED], ["bounded", "and 2 more"]),
+        ([SHORT, LASTING], ["lasting", "short", "and 1 more"]),
+        ([replace(SHORT, until_ms=10**9)], ["old 3", "and 2 more"]),
+    ],
+)
+def test_the_terminal_lists_the_latest_outage_after_the_four_worst(newer, rest):
+    verdict = Verdict("fine", None, None, (), (), incidents=rank_incidents(OLD_OUTAGES + newer))
+    titles = [line[10:].partition(",")[0] for line in verdict_lines(verdict) if line.startswith("incident")]
+    assert titles[:4] == [one.title for one in verdict.incidents[:4]]
+    assert titles[-len(rest) :] == rest and len(set(titles)) == len(titles)
+
+
+def test_the_tables_of_peers_are_in_the_order_of_their_numbers():
+    names = ["server-2-9", "server-2-10", "server-10-0", "server-2-9.replaced", "server-2-10.replaced"]
+    verdict = Verdict("fine", None, None, tuple(InspectedPeer(name, name, last=(1, 1)) for name in sorted(names)), ())
+    assert [line.split()[0] for line in verdict_lines(verdict) if line.startswith("  server")] == names
+    html = VerdictWithMassWrites(verdict, []).page().html()
+    assert sorted(names, key=lambda name: html.index(f">{name}<")) == names
 
 
 def test_the_crash_of_a_group_of_one_is_an_outage_of_unknown_length(tmp_path, monkeypatch):

@@ -1,5 +1,6 @@
 """Which runs of deletes and loads are listed as incidents, in which order, and with which words."""
 
+import errno
 import json
 import shlex
 import shutil
@@ -8,8 +9,11 @@ from dataclasses import fields
 
 import pytest
 
+from shardkv.raftlog import authors
+from shardkv.raftlog.machine import decode_operations, encode_operations
 from shardkv.raftlog.types import LogId
 from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident, rank_incidents
+from shardkv.tools.inspect.history import write_runs
 from shardkv.tools.inspect.history.destroyed_keys import DestroyedKeyCounter
 from shardkv.tools.inspect.history.write_runs import list_runs
 from shardkv.tools.inspect.incidents import unusual_writes
@@ -18,6 +22,7 @@ from shardkv.tools.inspect.report.verdict_text import verdict_lines
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
 from tests.support.chromium import chromium
+from tests.tools.inspect import incident_disks
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.incident_disks import delete, load, write_group
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command
@@ -142,6 +147,48 @@ def test_the_page_folds_similar_runs_under_the_largest_and_names_their_prefixes(
     ]
 
 
+@pytest.mark.medium
+def test_a_wipe_is_not_folded_under_the_cleanups_of_another_author(tmp_path, monkeypatch):
+    wipe = delete(range(110), b"app:cart:")
+
+    def signed_entry(index, term, one, time_ms=None):
+        entry = command(index, term, one, time_ms=time_ms)
+        (operation,) = decode_operations(entry.data)
+        operation.token = authors.OPERATOR_AUTHOR if one == wipe else b"cleanups"
+        return entry._replace(data=encode_operations([operation]))
+
+    monkeypatch.setattr(incident_disks, "command", signed_entry)
+    cards = report_of(cleanups_and_wipes(tmp_path)).page().incidents
+    assert [card.folded_heading for card in cards if card.folded] == ["1 similar run: under app:user:"]
+    assert "By the operator, under app:cart:" in cards[0].text
+
+
+@pytest.mark.medium
+def test_the_terminal_and_the_page_name_the_command_that_lists_a_loop_of_puts(tmp_path):
+    folder = write_group(tmp_path / "my disks", USERS + WRITES["single puts"][0])
+    (line,) = (line for line in run(folder, "--html", tmp_path / "page.html")[1].splitlines() if "missed" in line)
+    assert line.startswith("Loops of single puts or transactions may be missed.")
+    assert "put: overwrote 100" in run(*shlex.split(line.split("`")[1])[2:])[1]
+    assert line in report_of(folder).page().doubts
+
+
+@pytest.mark.medium
+def test_the_terminal_says_that_compacted_writes_were_not_searched(tmp_path):
+    log = [command(index, 2, p.Put(b"key", b"x"), time_ms=NOON_MS + 1000 * index) for index in (2, 3, 4)]
+    PeerBuilder(0, log, 4, compact=LogId(2, 3)).write(tmp_path / "disks")
+    out = run(tmp_path / "disks", "--html", tmp_path / "page.html")[1]
+    assert "Mass writes before 2023-11-14 22:13:24.000 may be missed" in out
+
+
+@pytest.mark.medium
+def test_the_search_reports_its_progress_through_all_periods(tmp_path):
+    loops = [every(5, 600, lambda n: p.Delete(b"user/%04d" % n), begin_ms) for begin_ms in (LATER, 2 * LATER)]
+    verdict = judge([write_group(tmp_path, loops[0] + loops[1])])
+    shares = []
+    VerdictWithMassWrites(verdict, read_peer_traces(verdict), lambda done, total: shares.append(done / total))
+    assert shares == sorted(shares) and 0 < shares[0] < 0.5 < shares[-1] <= 1
+
+
 @pytest.mark.system
 def test_a_click_on_a_folded_run_shows_its_undo(tmp_path):
     report = report_of(cleanups_and_wipes(tmp_path / "disks"))
@@ -191,10 +238,21 @@ def test_a_run_is_found_although_the_first_peer_has_compacted_it(tmp_path):
     assert [one.keys for one in report_of(tmp_path).verdict.incidents if one.keys] == [300]
 
 
-def test_a_full_temporary_folder_is_reported(tmp_path, monkeypatch):
-    def refuse(*args):
-        raise sqlite3.OperationalError("database or disk is full")
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("owner", "name", "error"),
+    [
+        (DestroyedKeyCounter, "on_write", sqlite3.OperationalError("database or disk is full")),
+        (write_runs, "TemporaryFile", OSError(errno.ENOSPC, "No space left on device")),
+    ],
+    ids=["the keys", "the operations"],
+)
+def test_a_full_temporary_folder_is_reported(tmp_path, monkeypatch, owner, name, error):
+    def refuse(*args, **options):
+        raise error
 
-    monkeypatch.setattr(DestroyedKeyCounter, "on_write", refuse)
-    (limit,) = report_of(write_group(tmp_path, USERS)).limits
+    monkeypatch.setattr(owner, name, refuse)
+    report = report_of(write_group(tmp_path, USERS))
+    assert report.page().headline == "The search for incidents is incomplete."
+    (limit,) = report.limits
     assert "not known to the search for mass writes" in limit and "set TMPDIR" in limit
