@@ -16,6 +16,7 @@ RELEASES = {
     "e416081": "0.10.0",
     "f325438": "0.11.0",
     "796c340": "1.0.0",
+    "09fd167": "1.1.0",
 }
 
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.system, pytest.mark.real_starts]

@@ -40,8 +40,14 @@ LEVELS = {
     "e416081": 8,
     "f325438": 8,
     "796c340": 8,
+    "09fd167": 8,
 }
-VERSIONS = {commit: f"0.{minor}.0" for minor, commit in enumerate(LEVELS, start=2)} | {"796c340": "1.0.0"}
+VERSIONS = {commit: f"0.{minor}.0" for minor, commit in enumerate(LEVELS, start=2)} | {
+    "796c340": "1.0.0",
+    "09fd167": "1.1.0",
+}
+PAUSE_S = 4
+"""Long enough for a peer to notice that it was paused."""
 
 LOAD = """
 import select, sys, time, shardkv
@@ -147,8 +153,16 @@ def healthy(status):
     return all(row.get("health") == "ok" for row in status.values())
 
 
-def at_rest(status):
-    return healthy(status) and len({(row["gid"], *row["applied"]) for row in status.values()}) == 4
+def at_rest(status, groups=4):
+    return healthy(status) and len({(row["gid"], *row["applied"]) for row in status.values()}) == groups
+
+
+def assert_all_writes_are_stored(folder, counts):
+    with shardkv.connect_sync(folder, deadline_s=60) as kv:
+        stored = {key.decode(): value for key, value, _ in kv.scan()}
+    for name, count in counts.items():
+        assert count > 20 and stored[f"{name}/count"] == b"%d" % count
+        assert all(stored[f"{name}/{number}"] == b"%d" % number for number in range(1, count + 1))
 
 
 def formats(new, names=PEERS):
@@ -211,11 +225,7 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
         assert {row["level"] for row in status.values()} == {HIGHEST_LEVEL}
         assert len({(row["gid"], row["state_hash"]) for row in status.values()}) == 4
         assert not [name for name, row in status.items() if row["diverged"] or row["repaired"]]
-        with shardkv.connect_sync(folder, deadline_s=60) as kv:
-            stored = {key.decode(): value for key, value, _ in kv.scan()}
-        for name, count in counts.items():
-            assert count > 20 and stored[f"{name}/count"] == b"%d" % count
-            assert all(stored[f"{name}/{number}"] == b"%d" % number for number in range(1, count + 1))
+        assert_all_writes_are_stored(folder, counts)
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
     assert new("upgrade") == f"the cluster is at level {HIGHEST_LEVEL} already\n"
@@ -282,9 +292,66 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, released,
     assert new.run("inspect", "verify", folder).returncode == 0
 
 
+def leaders(status):
+    """The leader of each group that has one."""
+    return {row["gid"]: name for name, row in status.items() if row.get("role") == "leader"}
+
+
+def pause_leaders_other_than(new, spared, their_version):
+    """Pause the leaders of groups 0 and 1 until their successors have served for some seconds. A peer in `spared` that
+    leads is restarted first, so that it hands over."""
+    while True:
+        paused = leaders(new.until(lambda status: healthy(status) and len(leaders(status)) == 2)).values()
+        if not (wrong := set(paused) & set(spared)):
+            break
+        their_version.restart(*wrong)
+    with ExitStack() as pauses:
+        for name in paused:
+            new("peer", "pause", name)
+            pauses.callback(new, "peer", "resume", name)
+        wait_for_writers(new.folder)  # it needs both successors, because its client is new
+        threading.Event().wait(PAUSE_S)
+    wait_for_writers(new.folder)
+    new.until(healthy)
+
+
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081", "f325438", "796c340"])
+@pytest.mark.parametrize("commit", ["09fd167"])
+def test_leaders_of_both_versions_are_paused_during_an_upgrade_and_the_cluster_goes_back(tmp_path, released, commit):
+    folder, counts = tmp_path / "cluster", {}
+    first, second, third = ([f"server-{gid}-{peer}" for gid in (0, 1)] for peer in range(3))
+    old, new = Program(released, folder), Today(folder)
+    with ExitStack() as running:
+        running.callback(new, "down")
+        old("up", "--detach", "--groups", 1, "--shards", 2)
+        kv = running.enter_context(shardkv.connect_sync(folder, deadline_s=60))
+        earliest_expiry = time.monotonic() + 3600
+        kv.put("lease", b"held", ttl=3600)
+        with old.load("old", counts), new.load("new", counts):
+            new.restart(*first)
+            pause_leaders_other_than(new, first, new)  # old leaders
+            new.restart(*second)
+            pause_leaders_other_than(new, third, old)  # new leaders
+            new.restart(*third)
+            assert {row["version"] for row in new.until(healthy).values()} == {VERSION}
+            assert new("upgrade") == f"the cluster is at level {LEVELS[commit]} already\n"
+            old.restart(*first, *second, *third)
+        status = old.until(lambda status: at_rest(status, groups=2))
+        assert {row["version"] for row in status.values()} == {VERSIONS[commit]}
+        assert len({(row["gid"], row["state_hash"]) for row in status.values()}) == 2
+        assert not [name for name, row in status.items() if row["diverged"] or row["repaired"]]
+        assert kv.ttl("lease") + time.monotonic() > earliest_expiry - 1
+        assert_all_writes_are_stored(folder, counts)
+    assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
+    for program in (old, new):
+        assert (done := program.run("inspect", "verify", folder)).returncode == 0, done
+
+
+@pytest.mark.system
+@pytest.mark.process
+@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081", "f325438", "796c340", "09fd167"])
 def test_processes_of_two_versions_share_a_store(tmp_path, released):
     folder, counts, mine = tmp_path / "store", {}, []
     program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
@@ -305,7 +372,7 @@ def test_processes_of_two_versions_share_a_store(tmp_path, released):
 @pytest.mark.system
 @pytest.mark.process
 @pytest.mark.real_starts
-@pytest.mark.parametrize("commit", ["e416081", "f325438", "796c340"])
+@pytest.mark.parametrize("commit", ["e416081", "f325438", "796c340", "09fd167"])
 def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replaced(tmp_path, released, commit):
     """For both, the old peer starts a module by name, and gets today's."""
     environment, folder = shutil.copytree(released.parents[1], tmp_path / "env", symlinks=True), tmp_path / "cluster"
