@@ -66,7 +66,7 @@ def prepare(python: str | Path, place: Path, writes: int) -> dict[str, list[obje
         for turn in range(4):
             trio.run(put_each_key, folder, writes // 4, b"%0100d" % turn)
             ends.append(time.time())
-    values = {"DIR": folder, "PEER": folder / "server-0-0", "PAGE": place / "page.html", "TIME": ends[1]}
+    values = {"DIR": folder, "PEER": folder / "server-0-0", "PAGE": "page.html", "TIME": ends[1]}
     values |= {"KEY": "user/0000012", "PREFIX": "user/00000"}
     return {question: [values.get(word, word) for word in question.split()] for question in QUESTIONS}
 

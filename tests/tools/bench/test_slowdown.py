@@ -3,12 +3,14 @@
 import re
 import subprocess
 import sys
+import threading
+from itertools import chain, cycle
 
 import pytest
 
 from tests.measure.cpu_time import cpu_seconds
 from tests.measure.figures import ROOT
-from tests.measure.slowdown import LAST_RELEASE, in_turns, report
+from tests.measure.slowdown import LAST_RELEASE, at_once, interval, report, until_precise
 
 BUSY_ORPHAN = """
 import os, time
@@ -36,14 +38,47 @@ def test_a_command_that_fails_has_no_figure(tmp_path):
         cpu_seconds(["false"], tmp_path)
 
 
-def test_the_versions_take_turns_after_a_round_that_does_not_count():
-    order = iter(range(6))
-    assert in_turns(lambda _: next(order), "old", "new", 2) == [(2, 3), (5, 4)]
+def pairs(*ratios):
+    return [(2, 2 * ratio) for ratio in ratios]
 
 
-def test_a_slowdown_is_named_and_one_noisy_round_is_not():
-    table, slower = report({"put": [(1, 1.2), (2, 2.4), (1, 1)], "get": [(1, 1), (1, 3), (2, 2)]}, 1.1)
-    assert slower == ["put"] and "| put | 1.00 | 1.20 | 1.20 | 1.00 to 1.20 |" in table
+def test_the_versions_work_at_the_same_time():
+    both = threading.Barrier(2, timeout=60)
+
+    def measure(seconds):
+        both.wait()
+        return seconds
+
+    assert at_once(measure, (3, 4)) == (3, 4)
+
+
+@pytest.mark.parametrize(("count", "ranks"), [(6, (1, 6)), (8, (1, 8)), (9, (2, 8)), (20, (6, 15)), (30, (10, 21))])
+def test_the_interval_is_that_of_the_sign_test(count, ranks):
+    assert interval(pairs(*range(count, 0, -1))) == ranks
+
+
+@pytest.mark.parametrize(
+    ("ratios", "rounds"),
+    [([1, 1.02], 6), ([1.5, 1.52], 6), ([1, 1, 1, 1, 1, 1, 3], 6), ([3, 1, 1, 1, 1, 1, 1, 1, 1], 9), ([1, 1.05], 30)],
+)
+def test_noise_takes_more_rounds_and_the_first_round_does_not_count(ratios, rounds):
+    measured = chain(pairs(100), cycle(pairs(*ratios)))
+    assert len(until_precise(lambda: next(measured), 30)) == rounds
+
+
+def test_a_few_percent_are_told_from_noise_and_a_doubt_does_not_pass():
+    rows = {
+        "put": pairs(*[1.19, 1.2, 1.21] * 2),
+        "get": pairs(*[1.02, 1.03, 1.04] * 2),
+        "log": pairs(*[0.99, 1, 1.01] * 3, 3),
+        "info": pairs(*[0.8, 0.9] * 3),
+        "test": pairs(*[0.8, 1, 1.2] * 2),
+    }
+    table, failures = report(rows, 1.1)
+    assert "| get | slower | 2.00 | 2.06 | 1.030 | 1.020 to 1.040 | 6 |" in table
+    verdicts = [line.split(" | ")[1] for line in table.splitlines()[2:]]
+    assert verdicts == ["slower", "slower", "about the same", "faster", "too noisy to tell"]
+    assert [line.partition(" 1.1 ")[0] for line in failures] == ["put: over", "test: may be over"]
 
 
 def test_the_default_is_the_last_release():
