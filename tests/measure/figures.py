@@ -78,6 +78,16 @@ def recovery(printed: str) -> str:
     return markdown(("the leader", "the longest pause of a client that puts all the time"), rows, words=2)
 
 
+def controllers(printed: str) -> str:
+    rows: dict[str, dict[str, str]] = {}
+    for one in results(printed):
+        store = "one `kvsrv`" if one["store"] == "kvsrv" else f"a `kvraft` of {one['peers']}"
+        seconds = one["figures"]["seconds"]["rounds"] if one["case"] else None
+        rows.setdefault(store, {})[one["down"]] = f"{min(seconds):.2f} to {max(seconds):.2f}" if seconds else ""
+    heads = ("the configuration is on", "nobody is killed", "a follower is killed")
+    return markdown(heads, ((store, found["nobody"], found["follower"]) for store, found in rows.items()))
+
+
 class Table(NamedTuple):
     command: str
     text: Callable[[str], str] = as_printed
@@ -94,6 +104,10 @@ TABLES = {
         "shardkv bench kv --against etcd --operations put,get --clients 1,64,512 --rounds 3 --seconds 1 --json", servers
     ),
     "recovery": Table("shardkv bench recovery --parts fail-over --trials 12 --json", recovery),
+    "restart": Table(f"{MEASURE}restart"),
+    "controllers": Table(
+        "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
+    ),
     "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
     "failure": Table(f"{MEASURE}failure_picture", page=None),
@@ -125,30 +139,26 @@ def rounded(figure: str) -> str:
 
 
 def headlines(page: str) -> str:
-    """Return the README's figures, rounded from the tables `python`, `servers` and `recovery` of this page."""
-    python, pauses = block("python", page), block("recovery", page)
-    rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in as_printed(python).splitlines()]
-    rates = {(source, call): (ours, theirs) for source, call, ours, beside, theirs, _, _ in rows if beside == "etcd"}
+    """Return the README's figures, rounded from the tables `servers` and `recovery` of this page."""
+    servers, pauses = block("servers", page), block("recovery", page)
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in as_printed(servers).splitlines()]
+    rates = {(call, clients): (ours, theirs) for call, clients, ours, _, _, theirs, *_ in rows}
     loads = {
-        "puts from one asyncio task": ("asyncio, one task", "put"),
-        "puts from 64 tasks": ("asyncio, 64 tasks", "put"),
-        "gets from 64 tasks": ("asyncio, 64 tasks", "get"),
+        "puts from one client": ("put", "1"),
+        "puts from 64 clients": ("put", "64"),
+        "gets from 64 clients": ("get", "64"),
     }
     table = markdown(
         ("per second", "shardkv", "etcd"), ((name, *map(rounded, rates[load])) for name, load in loads.items())
     )
-    versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
-    cores = " and ".join(dict.fromkeys(re.findall(r"(\d+) cores", python + pauses)))
+    versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", servers + pauses)))
+    cores = " and ".join(dict.fromkeys(re.findall(r"(\d+) cores", servers + pauses)))
     (pause,) = re.findall(r"\| is killed \| median (\d+) ms", pauses)
-    servers = block("servers", page)
-    ((ours, theirs, ratio),) = re.findall(r"\| put \| 64 \| (\S+) \| \S+ \| \S+ \| (\S+) \|.* (\S+) \|", servers)
-    (version,) = re.findall(r"Version (\d+\.\d+\.\d+)", servers)
     return (
         f"[Measured]({PERFORMANCE}) with version {versions} on {cores} cores, with three peers and every write synced:\n\n"
         f"{table}\n\n"
-        "etcd was called through the Python library aetcd, which is its bottleneck here.\n"
-        f"With its own Go client, etcd makes {rounded(theirs)} puts a second from 64 clients.\n"
-        f"In that run, shardkv {version} with a lean load generator makes {rounded(ours)}, or {ratio} times as many.\n"
+        "etcd was driven by its Go client, and shardkv by a load generator that is faster than\n"
+        f"[its Python client]({PERFORMANCE}#from-a-python-program).\n"
         f"When shardkv's leader is killed, writes pause for about {rounded(pause)} ms."
     )
 

@@ -91,6 +91,13 @@ def test_each_load_of_the_servers_stands_beside_the_same_of_etcd():
         figures.servers(report(found[0], result("etcd", 1, 200, "JSON gateway, wrk")))
 
 
+def test_a_single_controller_has_no_follower_to_kill():
+    one = {"store": "kvsrv", "peers": 1}
+    nobody = {**one, "down": "nobody", "case": True, "figures": medians(seconds=0.3)}
+    printed = report(nobody, {**one, "down": "follower", "case": False, "figures": {}})
+    assert figures.controllers(printed).splitlines()[2:] == ["| one `kvsrv` | 0.30 to 0.60 |  |"]
+
+
 def test_an_unknown_table_is_refused_before_anything_is_measured(capsys):
     with pytest.raises(SystemExit):
         figures.main(["bulk", "nonsense"])
