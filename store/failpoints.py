@@ -1,4 +1,4 @@
-"""Failpoints: named places in the code where a test can make a peer exit, wait or fail.
+"""Failpoints: named places in the code where a test can make a peer exit, pause, wait or fail.
 
 Most of them are at the *durable steps* of a peer: before a write, between write and commit, and after the commit. A
 module creates its failpoints when it is imported, and calls `reach` at each place. In a peer that was not started for
@@ -10,6 +10,7 @@ A failpoint is set with a text:
 
     exit         the process ends at once, with exit code 86
     kill         the same with SIGKILL
+    pause        the process stops itself with SIGSTOP, and continues after SIGCONT
     error        raise `StoreError`; the peer ends as after a failed commit
     sleep:S      wait S seconds. On a writer's thread this is a slow disk, on the event loop's thread a pause
     off          do nothing any more
@@ -36,7 +37,7 @@ EXIT_CODE = 86
 """The exit code of a process that a failpoint ended."""
 
 _FAILPOINT_SPEC_PATTERN = re.compile(
-    r"(?P<name>[a-z.]+)=(?P<action>exit|kill|error|off|sleep:(?P<seconds>\d+(\.\d+)?))"
+    r"(?P<name>[a-z.]+)=(?P<action>exit|kill|pause|error|off|sleep:(?P<seconds>\d+(\.\d+)?))"
     r"(@(?P<first>[1-9]\d{0,8}))?(\*(?P<times>[1-9]\d{0,8}))?(%(?P<percent>\d{1,3}(\.\d+)?))?"
 )
 
@@ -102,6 +103,8 @@ FAILPOINT_OBSERVERS: list[Callable[[Failpoint, object], None]] = []
 one, and how a real peer of a test gets a slow or failing disk."""
 EXIT_HOOKS: list[Callable[[str], object]] = []
 """Called with the name of a failpoint just before it ends the process."""
+PAUSE_HOOKS: list[Callable[[str, str], object]] = []
+"""Called with "paused" and the name of a failpoint just before it stops the process, and with "resumed" afterwards."""
 
 
 def failpoint(name: str, what: str) -> Failpoint:
@@ -155,10 +158,20 @@ class _ArmedAction:
                 os._exit(EXIT_CODE)
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
+            case "pause":
+                self._pause()
             case "error":
                 raise StoreError(f"failpoint {self.point.name}")
             case _:
                 time.sleep(self.seconds)
+
+    def _pause(self) -> None:
+        for tell in PAUSE_HOOKS:
+            tell("paused", self.point.name)
+        # Not `os.kill`: another thread could take that signal, and this one would run on for a moment.
+        signal.raise_signal(signal.SIGSTOP)
+        for tell in PAUSE_HOOKS:
+            tell("resumed", self.point.name)
 
 
 def arm(text: Any, *, try_only: bool = False) -> Failpoint:
@@ -166,7 +179,9 @@ def arm(text: Any, *, try_only: bool = False) -> Failpoint:
     # The check of the type is defensive: anything but a text is a bad setting too, not an `AttributeError`.
     spec = _FAILPOINT_SPEC_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
     if spec is None:
-        raise BadFailpoint(f"{text!r:.80} is not NAME=exit|kill|error|sleep:SECONDS|off, with optional @N, *T and %P")
+        raise BadFailpoint(
+            f"{text!r:.80} is not NAME=exit|kill|pause|error|sleep:SECONDS|off, with optional @N, *T and %P"
+        )
     point = FAILPOINTS.get(spec["name"])
     if point is None:
         raise BadFailpoint(f"there is no failpoint {spec['name']!r}")

@@ -411,10 +411,11 @@ def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], 
 
 def _arm_failpoints(failpoints: str, report: EventWriter) -> str:
     """Set the failpoints. Returns what is wrong, or ""."""
-    from shardkv.store.failpoints import EXIT_HOOKS, BadFailpoint, arm
+    from shardkv.store.failpoints import EXIT_HOOKS, PAUSE_HOOKS, BadFailpoint, arm
     from shardkv.tools.legacy.names import translate_old_failpoint_setting
 
     EXIT_HOOKS[:] = [lambda point: report({"event": "failpoint", "point": point}), lambda point: wait_for_output()]
+    PAUSE_HOOKS[:] = [lambda event, point: report({"event": event, "point": point}), lambda *_: wait_for_output()]
     try:
         for one in filter(None, failpoints.split(",")):
             arm(translate_old_failpoint_setting(one))

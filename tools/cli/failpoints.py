@@ -1,5 +1,5 @@
 """`shardkv failpoints`, which lists and arms a running peer's failpoints: named points in the code at which it can be
-made to exit, sleep or fail."""
+made to exit, pause, sleep or fail."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from shardkv.tools.legacy.names import translate_old_failpoint_setting
 def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -> None:
     """List the failpoints of a running peer, and set some of them.
 
-    ACTION is exit, kill, error, sleep:SECONDS or off. After it, you can write @N (from the N-th time on), *T (at most T
-    times) and %P (with a probability of P percent). This works only with peers that were started with
+    ACTION is exit, kill, pause, error, sleep:SECONDS or off. After it, you can write @N (from the N-th time on), *T (at
+    most T times) and %P (with a probability of P percent). This works only with peers that were started with
     `serve --failpoints`, or with the environment variable SHARDKV_FAILPOINTS set, for example for `up`.
 
     \b

@@ -1,4 +1,4 @@
-"""The marker `sim_cluster_sweep`: a test runs again for each crash of its cluster, up to a limit
+"""The marker `sim_cluster_sweep`: a test runs again for each crash or pause of its cluster, up to a limit
 (`shardkv.tools.testkit.sim_cluster.point_sweep`).
 
 As with `sim_sweep`, those runs are not reported. pytest then runs the test as usual, with the first crash that failed
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 NO_CRASH_TRIED_SUMMARY = "no crash was tried"
 MARKER_USAGE_MESSAGE = (
-    'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", most=100, down_s=0). '
+    'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", most=100, down_s=0, kinds=["kill"]). '
     "It takes names of peers and numbers of groups; `points` is a name or a list of names, "
-    "`most` is None or at least 1, and `down_s` is 0 or more."
+    '`most` is None or at least 1, `down_s` is 0 or more, and `kinds` lists "kill", "pause" or both.'
 )
 
 
@@ -78,20 +78,24 @@ def _has_duplicate_markers(item: pytest.Item) -> bool:
 
 def _parse_marker(marker: Any) -> PointSweep | None:
     """Build the sweep that `marker` describes, or return None if its arguments are invalid."""
-    from shardkv.tools.testkit.sim_cluster.point_sweep import DEFAULT_MAX_CRASHES, PointSweep
+    from shardkv.tools.testkit.sim_cluster.point_sweep import DEFAULT_MAX_CRASHES, FAULT_KINDS, PointSweep
 
     points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", DEFAULT_MAX_CRASHES)
     points = points if isinstance(points, list | tuple) and points else [points]
-    down_s = marker.kwargs.get("down_s", 0)
+    down_s, kinds = marker.kwargs.get("down_s", 0), marker.kwargs.get("kinds", "kill")
+    kinds = kinds if isinstance(kinds, list | tuple) and kinds else [kinds]
     is_right = (
-        marker.kwargs.keys() <= {"points", "most", "down_s"}
+        marker.kwargs.keys() <= {"points", "most", "down_s", "kinds"}
+        and all(kind in FAULT_KINDS for kind in kinds)
         and type(down_s) in (int, float)
         and 0 <= down_s < float("inf")
         and all(type(target) in (str, int) for target in marker.args)
         and all(isinstance(point, str) for point in points)
         and (most is None or (type(most) is int and most > 0))
     )
-    return PointSweep(marker.args or ["server-*"], points, most, down_s) if is_right else None
+    if not is_right:
+        return None
+    return PointSweep(marker.args or ["server-*"], points, most, marker.kwargs.get("down_s"), kinds=kinds)
 
 
 def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:

@@ -62,8 +62,10 @@ def parse_crash_points(text: str) -> str:
 
 def parse_cluster_crash(text: str) -> str:
     """Check the text of a `shardkv.tools.testkit.sim_cluster.point_sweep.PlannedCrash`."""
-    if not re.fullmatch("server-[0-9]+-[0-9]+:[a-z.]+:[1-9][0-9]{0,8}(:group)?", text):
-        raise ArgumentTypeError(f"{text!r} is not PEER:POINT:OCCURRENCE[:group], like server-0-1:move.freeze.done:2")
+    if not re.fullmatch("server-[0-9]+-[0-9]+:[a-z.]+:[1-9][0-9]{0,8}(:group|:pause)?", text):
+        raise ArgumentTypeError(
+            f"{text!r} is not PEER:POINT:OCCURRENCE[:group|:pause], like server-0-1:move.freeze.done:2"
+        )
     return text
 
 
@@ -95,7 +97,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     },
     "--sim-crash": {
         "type": parse_cluster_crash,
-        "metavar": "PEER:POINT:OCCURRENCE[:group]",
+        "metavar": "PEER:POINT:OCCURRENCE[:group|:pause]",
         "help": "run tests with the marker sim_cluster_sweep with only this crash, like server-0-1:move.freeze.done:2",
     },
     "--sim-twice": {

@@ -90,8 +90,11 @@ class Cluster(ABC):
         self._settling = 0
         """The number of `settle` calls and churns in progress. While it is above 0, a workload starts no configuration
         change."""
-        self._awaited: set[tuple[str, str]] = set()
-        """The peer's name and the crash point of each open `crash_at` block."""
+        self._awaited: dict[tuple[str, str], str] = {}
+        """The peer's name and the crash point of each open `crash_at` or `pause_at` block, with the name of that call."""
+        self._unrecorded_pauses: dict[int, tuple[CrashTrap, str]] = {}
+        """The trap and the point of each open `pause_at` block whose pause is not in the fault log yet, by the index of
+        the block's step."""
 
     @abstractmethod
     def addresses(self, gid: int | None = None) -> dict[str, str]:
@@ -333,8 +336,8 @@ class Cluster(ABC):
 
     async def start(self, name: str, limit_s: float = CLUSTER_START_TIMEOUT_S) -> None:
         """Start a peer that is down, with the data on its disk. The call returns when the peer runs, or when it has
-        crashed at a point that `crash_at` has set. Outside of `shardkv_both`, a process that does not start raises
-        `ProcessError`.
+        reached a point that `crash_at` or `pause_at` has set. Outside of `shardkv_both`, a process that does not start
+        raises `ProcessError`.
 
         A peer that `remove_peer` has removed starts from its old disk and settings, as a forgotten machine would. It
         does not become a member again, and exits when it learns of its removal.
@@ -378,10 +381,25 @@ class Cluster(ABC):
         also be the next peer of a group: then call `add_peer` in the block. Raises
         `ClusterError` if there is no such peer or point, or if the peer does not reach the point.
         """
-        return self._faults.require_async_with("crash_at", partial(self._crash_at, name, point, occurrence, limit_s))
+        block = partial(self._fault_at, "crash_at", name, point, occurrence, limit_s)
+        return self._faults.require_async_with("crash_at", block)
+
+    def pause_at(
+        self, name: str, point: str, *, occurrence: int = 1, limit_s: float = REACH_CRASH_POINT_TIMEOUT_S
+    ) -> AbstractAsyncContextManager[None]:
+        """Freeze a peer, as `pause` does, when it reaches a named point in its code:
+        `async with cluster.pause_at(name, point)`. Leaving the block waits until the peer is paused, at most `limit_s`
+        seconds. After `resume`, the peer goes on with its step, even if another peer leads by then.
+
+        The arguments and errors are those of `crash_at`. A real peer stops exactly at the point. A simulated peer sends
+        and acknowledges nothing more, but its disk finishes a write that has begun. It cannot pause at the points
+        `start.*`, which raise `ClusterError`.
+        """
+        block = partial(self._fault_at, "pause_at", name, point, occurrence, limit_s)
+        return self._faults.require_async_with("pause_at", block)
 
     @asynccontextmanager
-    async def _crash_at(self, name: str, point: str, occurrence: int, limit_s: float) -> AsyncIterator[None]:
+    async def _fault_at(self, call: str, name: str, point: str, occurrence: int, limit_s: float) -> AsyncIterator[None]:
         __tracebackhide__ = True
         is_new = name in map(self._next_peer, self._gids())
         if not is_new:
@@ -396,13 +414,16 @@ class Cluster(ABC):
         if self._faults.strict and not is_new and self._state(name) == "paused":
             raise ClusterError(f"{name} cannot take a crash point: it is paused")
         if (name, point) in self._awaited:
-            raise WrongCall(f"another block of crash_at waits for {name} at {point}")
-        self._awaited.add((name, point))
+            raise WrongCall(f"another block of {self._awaited[name, point]} waits for {name} at {point}")
+        self._awaited[name, point] = call
+        index = -1
         began_ms = now_ms()  # a real peer can crash before the trap is known to be set
         try:
-            async with self._arm_crash_point(name, point, occurrence) as trap:
-                index = self._faults.add("crash_at", f"crash_at {name} {point}", name)
+            async with self._arm_crash_point(name, point, occurrence, pauses=call == "pause_at") as trap:
+                index = self._faults.add(call, f"{call} {name} {point}", name)
                 self._faults.amend(index, time_ms=began_ms)
+                if call == "pause_at":
+                    self._unrecorded_pauses[index] = trap, point
                 try:
                     yield
                     with trio.move_on_after(limit_s):
@@ -411,19 +432,32 @@ class Cluster(ABC):
                 except BaseException as error:  # tidy: raises it again; the test may catch it, or be cancelling a task
                     if self._faults.strict and not trap.has_struck():
                         how = f"{type(error).__name__} ended the block before {name} reached {point}"
-                        self._faults.missed.append(f"crash_at() had no effect: {how}")
+                        self._faults.missed.append(f"{call}() had no effect: {how}")
                     raise
                 finally:
                     if not trap.has_struck():
                         self._faults.mark_not_reached(index)
         finally:
-            self._awaited.remove((name, point))
+            del self._awaited[name, point]
+            self._record_pauses()  # only now, because a real peer can still strike while its trap is removed
+            self._unrecorded_pauses.pop(index, None)
         if not trap.has_struck():
             often = f" {occurrence} times" if occurrence > 1 else ""
             state = f"it is down: {why}" if (why := self._down().get(name)) else "it still runs"
+            if name in self.addresses() and self._state(name) == "paused":
+                state = "it is paused"
             if is_new and name not in (*self.addresses(), *self._removed):
                 state = "there is no such peer until `add_peer` adds it"
             raise ClusterError(f"{name} has not reached {point}{often} in the block or {limit_s:g} s after it; {state}")
+
+    def _record_pauses(self) -> None:
+        """Add each pause that a `pause_at` has caused meanwhile to the fault log, like a call of `pause` at that time."""
+        for index, (trap, point) in list(self._unrecorded_pauses.items()):
+            if trap.has_struck():
+                del self._unrecorded_pauses[index]
+                block = self._faults.steps[index]
+                pause = self._faults.add("pause", f"{block.peers[0]} is paused at {point}", *block.peers)
+                self._faults.amend(pause, time_ms=trap.paused_ms, source=block.source)
 
     # --- cuts --------------------------------------------------------------------------------------------------------
 
@@ -759,6 +793,7 @@ class Cluster(ABC):
         for name in names:
             if is_up is (self._state(name) == "down"):
                 raise ClusterError(f"{name} does not run" if is_up else f"{name} runs: kill or stop it before `{call}`")
+        self._record_pauses()  # first, because this call may end one
         text = f"{call} {detail or names[0]}"
         index = self._faults.add(call, f"{text} (not finished)", *names)
         yield index
@@ -838,10 +873,13 @@ class Cluster(ABC):
     def _wipe(self, name: str) -> None: ...
 
     @abstractmethod
-    def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[CrashTrap]:
-        """Return an async context manager in whose block the peer crashes at `point`, the `occurrence`-th time.
+    def _arm_crash_point(
+        self, name: str, point: str, occurrence: int, *, pauses: bool = False
+    ) -> AbstractAsyncContextManager[CrashTrap]:
+        """Return an async context manager in whose block the peer crashes or `pauses` at `point`, the `occurrence`-th
+        time.
 
-        Its `CrashTrap` tells whether the crash has happened. If it has, the peer has exited when the block is left.
+        Its `CrashTrap` tells whether that has happened. After a crash, the peer has exited when the block is left.
         """
 
     @abstractmethod

@@ -45,9 +45,12 @@ def format_down_peers(down: dict[str, str]) -> list[str]:
 
 
 class CrashTrap(Protocol):
-    """A trap crashes one peer once, when the peer reaches one named point in its code."""
+    """A trap crashes or pauses one peer once, when the peer reaches one named point in its code."""
+
+    paused_ms: int
+    """The wall time at which the trap paused the peer, once `has_struck` is true. It stays 0 for a crash."""
 
     def has_struck(self) -> bool:
         """Return whether the peer that this trap was set for has reached the chosen point in its code, and has crashed
-        there. The peer may have been started again since."""
+        or paused there. The peer may have been started or resumed since."""
         ...

@@ -45,7 +45,13 @@ from shardkv.tools.cluster.procedures.members import add_peer, remove_peer
 from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError, has_data
 from shardkv.tools.cluster.remote.peer_calls import POLLING_STATUS_TIMEOUT_S, open_rpc_client, peer_statuses
-from shardkv.tools.cluster.traps import ProcessTrap, armed_trap, failpoint_that_ended_peer
+from shardkv.tools.cluster.traps import (
+    ProcessPauseTrap,
+    ProcessTrap,
+    armed_trap,
+    failpoint_that_ended_peer,
+    move_on_when_paused,
+)
 from shardkv.tools.inspect.api import Disks, Peer, open_peer
 from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
@@ -241,7 +247,8 @@ class ProcessCluster(Cluster):
         name = peer_name(gid, min(dict(members.learners), default=members.next_id))
         waiting = self._waiting_traps(name)
         try:
-            await add_peer(self._local, name)
+            with move_on_when_paused(waiting):
+                await add_peer(self._local, name)
         except ClusterError:
             if not any(trap.has_struck() for trap in waiting):
                 raise
@@ -309,13 +316,14 @@ class ProcessCluster(Cluster):
     async def _starting(self, name: str) -> AsyncIterator[None]:
         """Wrap the code that starts the peer `name`, in an `async with` block. Only one task at a time may be inside,
         because a start holds the lock of the cluster's directory. If the start fails because the peer hits a crash that
-        the test has planned with `crash_at`, the error is suppressed."""
+        the test has planned with `crash_at`, the error is suppressed. A pause of `pause_at` ends the block."""
         waiting = self._waiting_traps(name)
         try:
             async with self._turn:
                 self._audit.relock()
                 get_or_start_fork_server().load(AUDIT_MODULE).close()  # or each restarted peer would import it
-                yield
+                with move_on_when_paused(waiting):
+                    yield
         except ProcessError as error:
             if any(trap.has_struck() for trap in waiting):
                 return
@@ -378,10 +386,13 @@ class ProcessCluster(Cluster):
     async def _disk(self, name: str) -> Peer:
         return await trio.to_thread.run_sync(open_peer, self.folder / name)
 
-    def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[CrashTrap]:
+    def _arm_crash_point(
+        self, name: str, point: str, occurrence: int, *, pauses: bool = False
+    ) -> AbstractAsyncContextManager[CrashTrap]:
         if name not in self.addresses():  # `add_peer` will start it
             self._local.processes.setdefault(name, PeerProcess(name, self.folder, failpoints=self._failpoints))
-        return armed_trap(self._local, ProcessTrap(self._local.process(name), point, occurrence), self._traps)
+        trap = (ProcessPauseTrap if pauses else ProcessTrap)(self._local.process(name), point, occurrence)
+        return armed_trap(self._local, trap, self._traps)
 
     def _waiting_traps(self, name: str) -> list[ProcessTrap]:
         return [trap for trap in self._traps if trap.process.name == name and not trap.has_struck()]

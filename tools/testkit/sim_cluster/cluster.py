@@ -80,6 +80,22 @@ class SimController:
     controller: Controller
 
 
+class _PausableGroupCaller(GroupCaller):
+    """The `GroupCaller` of a simulated controller.
+
+    A real controller that is paused at a named point begins its next call only after the pause, with the whole timeout
+    ahead. A simulated one runs on into that call, which would time out during the pause, and never be sent.
+    """
+
+    host: SimHost
+
+    async def call(self, *args: Any, **options: Any) -> list[Any]:
+        """See `GroupCaller.call`."""
+        if self.host._is_muted:
+            await self.host.resumed()
+        return await super().call(*args, **options)
+
+
 class SimKvServer:
     """Group 0 as a single server. It has `start`, `crash` and `wait_leader`, like a `SimGroup`."""
 
@@ -216,12 +232,14 @@ class SimCluster(SimClusterFaultsBase):
         alive.tasks.append(service.run)
 
     def _group_caller_factory(self, rpc: RpcClient, name: str) -> Any:
-        known: dict[tuple[int, tuple[str, ...]], GroupCaller] = {}
+        known: dict[tuple[int, tuple[str, ...]], _PausableGroupCaller] = {}
+        host = self._world.net.hosts[name]
 
         def group_of(gid: int, addresses: tuple[str, ...]) -> GroupCaller:
             key = (gid, addresses)
             if key not in known:
-                known[key] = GroupCaller(rpc, gid, addresses, rng=self._world.rng("group clerk", name, gid))
+                known[key] = _PausableGroupCaller(rpc, gid, addresses, rng=self._world.rng("group clerk", name, gid))
+                known[key].host = host
             return known[key]
 
         return group_of
@@ -386,6 +404,8 @@ class SimCluster(SimClusterFaultsBase):
         while not any(one.node.core.state.committed_membership.is_voter(peer) for one in group.peers.values()):
             name = server_name(gid, peer)
             if any(self._down().get(name) == format_crash_reason(point) for _, point in self._awaited):
+                return name
+            if any(awaited == name for awaited, _ in self._awaited) and self._world.net.hosts[name]._is_muted:
                 return name
             await trio.sleep(STATUS_CACHE_S)
         if gid and self._service and not self._world.net._real:  # real peers report their addresses themselves

@@ -10,6 +10,7 @@ import trio
 
 from shardkv.store.failpoints import FAILPOINT_OBSERVERS, Failpoint
 from shardkv.tools.testkit.harness.crash_points import format_crash_reason
+from shardkv.tools.testkit.harness.fault_log import now_ms
 from shardkv.tools.testkit.sim_cluster.group import SimGroup, SimPeer
 from shardkv.tools.testkit.sim_cluster.tcp import TcpHost
 from shardkv.tools.testkit.sim_cluster.world import CrashedDuringStart
@@ -80,27 +81,34 @@ def kill_all(group: SimGroup, peers: Iterable[int], why: str) -> None:
         kill(group, peer, why)
 
 
+def why_no_pause_at(point: str) -> str:
+    """Return why a simulated peer cannot be paused at `point`, or "" if it can."""
+    if point.partition(".")[0] == "start":
+        return f"a simulated peer starts in one step, so it cannot pause at {point}"
+    return ""
+
+
 class SimCrashTrap:
-    """A trap that kills `peer` when it reaches `point` for the `occurrence`-th time since its last start.
+    """A trap that kills or `pauses` `peer` when it reaches `point` for the `occurrence`-th time since its last start.
 
     See `shardkv.tools.testkit.harness.crash_points.CrashTrap`. Pass `on_point_reached` to `watch_named_points`.
     """
 
-    def __init__(self, group: SimGroup, peer: int, point: str, occurrence: int) -> None:
+    def __init__(self, group: SimGroup, peer: int, point: str, occurrence: int, *, pauses: bool = False) -> None:
         self._group = group
         self._peer = peer
         self._point = point
         self._occurrence = occurrence
-        self._boot = self._reached = 0
+        self._pauses = pauses
+        self._boot = self._reached = self.paused_ms = 0
         self._struck = False
 
     def has_struck(self) -> bool:
-        """Return whether the trap has crashed the peer."""
+        """Return whether the trap has crashed or paused the peer."""
         return self._struck
 
     def on_point_reached(self, peer: int, point: str) -> None:
-        """Count that `peer` has reached `point`, and kill the peer if this is the occurrence that the trap waits
-        for."""
+        """Count that `peer` has reached `point`, and strike if this is the occurrence that the trap waits for."""
         if self._struck or (peer, point) != (self._peer, self._point):
             return
         world, name = self._group._world, self._group.names[peer]
@@ -109,4 +117,8 @@ class SimCrashTrap:
         if self._reached == self._occurrence:
             self._struck = True
             world.note(f"{name} reaches {point}")
-            kill(self._group, peer, format_crash_reason(point))
+            if self._pauses:
+                self.paused_ms = now_ms()
+                world.net.hosts[name]._pause_at_point()
+            else:
+                kill(self._group, peer, format_crash_reason(point))

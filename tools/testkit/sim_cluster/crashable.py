@@ -34,7 +34,7 @@ from shardkv.tools.testkit.harness.damage import RecordChooser
 from shardkv.tools.testkit.harness.progress import PeerProgress
 from shardkv.tools.testkit.harness.snapshots import CompactFunction, snapshot_group
 from shardkv.tools.testkit.harness.stored_config import read_stored_config
-from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, kill, watch_named_points
+from shardkv.tools.testkit.sim_cluster.crash_points import SimCrashTrap, kill, watch_named_points, why_no_pause_at
 from shardkv.tools.testkit.sim_cluster.directories import (
     DiskCopies,
     cluster_id,
@@ -265,14 +265,18 @@ class SimClusterFaultsBase(Cluster):
         return self._world.net._real
 
     @asynccontextmanager
-    async def _arm_crash_point(self, name: str, point: str, occurrence: int) -> AsyncIterator[CrashTrap]:
+    async def _arm_crash_point(
+        self, name: str, point: str, occurrence: int, *, pauses: bool = False
+    ) -> AsyncIterator[CrashTrap]:
         if name not in self.addresses() and (numbers := parse_peer_name(name)):  # `add_peer` will start it
             group, peer = self._group(numbers[0]), numbers[1]
         else:
             group, peer = self._find(name)
         if self._faults.strict and point.partition(".")[0] in ("shrink", "write"):
             raise WrongCall(f"simulated peers have no LMDB, so they never reach {point}: use shardkv_cluster")
-        trap = SimCrashTrap(group, peer, point, occurrence)
+        if pauses and (refusal := why_no_pause_at(point)):
+            raise WrongCall(f"{refusal}: use shardkv_cluster")
+        trap = SimCrashTrap(group, peer, point, occurrence, pauses=pauses)
         with watch_named_points(group, trap.on_point_reached):
             yield trap
 

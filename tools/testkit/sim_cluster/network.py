@@ -106,6 +106,8 @@ class SimHost:
         also a killed process, except with TCP, where it is either with equal probability.
         """
         self._resumed: trio.Event | None = None
+        self._is_muted = False
+        """Whether the host is paused at a named point, so that what its code still sends is held too."""
         self._crash_peer: Callable[[], None] = lambda: None
         self._start_peer: Callable[[], None] = lambda: None
         """The callback with which the host's group restarts the peer on it. `_crash_peer` is the one that ends the
@@ -147,11 +149,16 @@ class SimHost:
         if self._resumed is None:
             self._resumed = trio.Event()
 
+    def _pause_at_point(self) -> None:
+        """Pause the host from within its own code, which runs on until its next wait. Nothing leaves until `resume`."""
+        self._is_muted = True
+        self.pause()
+
     def resume(self) -> None:
         """End the pause, and deliver what has arrived meanwhile, in order."""
         if self._resumed is not None:
             self._resumed.set()
-            self._resumed = None
+            self._resumed, self._is_muted = None, False
             while self._held and self._resumed is None:
                 self._held.popleft()()
 
@@ -408,7 +415,7 @@ class SimTransport:
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """See `Transport.send`. Messages of a crashed host are dropped."""
-        if not self.host.alive:
+        if not self.host.alive or (self.host._is_muted and self.host.hold(partial(self.send, list(envelopes)))):
             return
         for envelope in envelopes:
             message = envelope.message
@@ -613,7 +620,7 @@ class _Call:
         self._fail("its server died", sent=True, after_s=self.net.rng.uniform(*broken_s))
 
     def _reply(self, server: SimHost, body: Any) -> None:
-        if not server.alive:
+        if not server.alive or (server._is_muted and server.hold(partial(self._reply, server, body))):
             return
         server.answered(self)
         net, source, target = self.net, self.address, self.host.name

@@ -1,6 +1,6 @@
 """Sweeps a test of a simulated cluster: one run finds the named points that its peers reach, and each further run
-crashes at one of those occurrences. The seed leads each run to the same occurrence, and `PointSweepRun` checks that it
-did.
+crashes or pauses a peer at one of those occurrences. The seed leads each run to the same occurrence, and
+`PointSweepRun` checks that it did.
 
 By default, crashed peers restart in the same virtual instant, so a test never finds a peer down that it did not kill
 itself.
@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from shardkv.tools.testkit.harness.crash_points import format_crashed_by_sweep_reason
-from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watch_named_points_of_groups
+from shardkv.tools.testkit.sim_cluster.crash_points import kill_all, watch_named_points_of_groups, why_no_pause_at
 from shardkv.tools.testkit.sim_cluster.group import CLUSTER_READY_CALLBACKS, SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld
 from shardkv.tools.testkit.world.base.seeds import sub_rng
@@ -24,33 +24,48 @@ from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 DEFAULT_MAX_CRASHES = 100
 DEFAULT_MAX_FAILURES = 20
+DEFAULT_PAUSE_S = 5.0
+"""How long a pause lasts by default: enough for an election, and for the new leader to finish a change."""
+FAULT_KINDS = ("kill", "pause")
+NO_TAKEOVER_REMARK = (
+    "remark: no run has tested a replaced leader that wakes up, so pause leaders for longer than an election, "
+    "and let the test sleep for down_s before its final checks"
+)
 
 CrashTarget = str | int
 """The peers that a sweep crashes: a name pattern, whose peers crash one at a time, or a gid, whose peers crash
-together."""
+together. A pause always concerns one peer."""
 
 
 class PlannedCrash(NamedTuple):
-    """A crash when `peer` reaches `point` for the `occurrence`-th time since `start_cluster` or `start_group`
-    returned."""
+    """A crash or a pause when `peer` reaches `point` for the `occurrence`-th time since `start_cluster` or
+    `start_group` returned."""
 
     peer: str
     point: str
     occurrence: int
     whole_group: bool = False
+    is_pause: bool = False
 
     def __str__(self) -> str:
-        return f"{self.peer}:{self.point}:{self.occurrence}{':group' if self.whole_group else ''}"
+        suffix = ":group" * self.whole_group + ":pause" * self.is_pause
+        return f"{self.peer}:{self.point}:{self.occurrence}{suffix}"
 
     @classmethod
     def parse(cls, text: str) -> PlannedCrash:
-        """Parse `text` in the format that `str` produces: "peer:point:occurrence", optionally followed by ":group"."""
-        peer, point, occurrence, *group = text.split(":")
-        return cls(peer, point, int(occurrence), bool(group))
+        """Parse `text` in the format that `str` produces: "peer:point:occurrence", optionally followed by ":group" or
+        ":pause"."""
+        peer, point, occurrence, *suffix = text.split(":")
+        return cls(peer, point, int(occurrence), "group" in suffix, "pause" in suffix)
+
+    def refusal(self) -> str:
+        """Return why this fault is impossible, or ""."""
+        return why_no_pause_at(self.point) if self.is_pause else ""
 
     def describe(self) -> str:
         """Return the crash as a phrase for test reports."""
-        who = f"the whole group crashes when {self.peer} is" if self.whole_group else f"{self.peer} crashes"
+        verb = "is paused" if self.is_pause else "crashes"
+        who = f"the whole group crashes when {self.peer} is" if self.whole_group else f"{self.peer} {verb}"
         return f"{who} at {self.point}, occurrence {self.occurrence}"
 
 
@@ -65,11 +80,14 @@ class PointVisit(NamedTuple):
 
 
 class PointSweepRun:
-    """One run of the test, with at most one crash. `expected` are the visits of the run without a crash."""
+    """One run of the test, with at most one crash or pause. `expected` are the visits of the run without one. A
+    `down_s` of None is the default for that kind of fault."""
 
     def __init__(
-        self, crash: PlannedCrash | None = None, expected: Sequence[PointVisit] = (), down_s: float = 0.0
+        self, crash: PlannedCrash | None = None, expected: Sequence[PointVisit] = (), down_s: float | None = None
     ) -> None:
+        if down_s is None:
+            down_s = DEFAULT_PAUSE_S if crash is not None and crash.is_pause else 0.0
         self.crash, self._expected, self._down_s = crash, expected, down_s
         self._reset()
 
@@ -82,6 +100,10 @@ class PointSweepRun:
         """How many of `visits` came before the last call of `sweep_from_here`."""
         self.still_down: Callable[[], list[int]] = list
         """A function that returns the peers that the sweep has crashed and that have not been restarted."""
+        self.is_still_paused = False
+        """Whether the sweep's pause has neither run out nor been ended by a resume."""
+        self.woke_replaced = False
+        """Whether the paused peer was the leader, and woke up after another peer had taken over."""
         self._counts: Counter[tuple[str, str]] = Counter()
         self._crashed = False
 
@@ -111,15 +133,45 @@ class PointSweepRun:
             return
         self._counts[name, point] += 1
         self.visits.append(visit := PointVisit(name, point, self._counts[name, point], group._gid, world.now()))
-        if self.crash is not None and visit[:3] == self.crash[:3]:
-            self._crashed = True
-            world.note(line := f"the sweep: {self.crash.describe()}")
-            world._faults.add("sweep", line)
-            victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
-            why = format_crashed_by_sweep_reason(point)
-            self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]
-            world._after_crash(self._down_s, lambda: self._restart(group))
-            kill_all(group, victims, why)
+        if self.crash is None or visit[:3] != self.crash[:3] or self.crash.refusal():
+            return
+        self._crashed = True
+        world.note(line := f"the sweep: {self.crash.describe()}")
+        world._faults.add("sweep", line)
+        if self.crash.is_pause:
+            self._pause(group, peer)
+            return
+        victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
+        why = format_crashed_by_sweep_reason(point)
+        self.still_down = lambda: [one for one in victims if world._down.get(group.names.get(one, "")) == why]
+        world._after_crash(self._down_s, lambda: self._restart(group))
+        kill_all(group, victims, why)
+
+    def _pause(self, group: SimGroup, peer: int) -> None:
+        world, host, node = group._world, group.peers[peer].host, group.peers[peer].node
+        was_leader, term, steps = node.is_leader(), node.core.state.term, len(world._faults.steps)
+        was_paused = host.paused  # by the test: the disk of a paused peer still finishes its write
+
+        def on_resume() -> None:
+            self.is_still_paused = False
+            terms = (group.peers[leader].node.core.state.term for leader in group.leaders())
+            self.woke_replaced = was_leader and any(later > term for later in terms)
+
+        def end_pause() -> None:
+            if not self.is_still_paused or world._nursery.cancel_scope.cancel_called:
+                return
+            self.is_still_paused = False
+            # A pause of the test's own lasts until the test ends it.
+            calls = [step.call for step in world._faults.steps[steps:] if host.name in step.peers]
+            if host.alive and not was_paused and "pause" not in calls:
+                world.note(line := f"the sweep: {host.name} is resumed")
+                world._faults.add("", line)
+                host.resume()
+
+        self.is_still_paused = True
+        host._pause_at_point()
+        host.hold(on_resume)
+        world.net.later(self._down_s, end_pause)
 
     def _restart(self, group: SimGroup) -> None:
         if (peers := self.still_down()) and not group._world._nursery.cancel_scope.cancel_called:
@@ -131,6 +183,8 @@ class PointSweepRun:
         """Return a message that says why this run did not reach its planned crash, or "" if it did or has none."""
         if self.crash is None:
             return ""
+        if refusal := self.crash.refusal():
+            return f"There is no pause {self.crash}: {refusal}."
         if self._expected and not (self._crashed and self.visits == self._expected[: len(self.visits)]):
             return (
                 f"The test is not deterministic: the run for {self.crash} differed from the first run before its crash. "
@@ -138,8 +192,8 @@ class PointSweepRun:
             )
         if self._crashed:
             return ""
-        peer, point, _, _ = self.crash
-        return f"There is no crash {self.crash}: {peer} reached {point} {self._counts[peer, point]} times."
+        peer, point, kind = self.crash.peer, self.crash.point, "pause" if self.crash.is_pause else "crash"
+        return f"There is no {kind} {self.crash}: {peer} reached {point} {self._counts[peer, point]} times."
 
 
 @dataclass
@@ -149,8 +203,9 @@ class PointSweep:
     targets: Sequence[CrashTarget]
     points: Sequence[str]
     most: int | None = DEFAULT_MAX_CRASHES
-    down_s: float = 0.0
+    down_s: float | None = None
     most_failures: int | None = DEFAULT_MAX_FAILURES
+    kinds: Sequence[str] = ("kill",)
     failures: list[tuple[PointSweepRun, RunOutcome]] = field(default_factory=list)
     problem: str = ""
     """Why the sweep itself fails, regardless of the test's assertions, or "" if it does not."""
@@ -160,6 +215,9 @@ class PointSweep:
     _tried: list[PlannedCrash] = field(default_factory=list)
     _skipped: int = 0
     _not_restarted: int = 0
+    _woke_replaced: int = 0
+    _not_resumed: int = 0
+    _refused: list[PlannedCrash] = field(default_factory=list)
     _has_preparation: bool = False
     _stopped: bool = False
 
@@ -175,12 +233,16 @@ class PointSweep:
             self.problem = "The test starts no simulated cluster: call `await start_cluster(world)` or `start_group`."
             return
         visits, self._has_preparation = first.visits[first.preparation :], first.preparation > 0
-        found = _select_crashes(visits, self.targets, self.points)
+        found = _select_crashes(visits, self.targets, self.points, self.kinds)
         self.problem = self._why_unmatched(visits)
         if self.problem:
             return
-        self._found = found
-        for crash in _sample_crashes(found, self.most, first.seed):
+        self._found = [crash for crash in found if not crash.refusal()]
+        self._refused = [crash for crash in found if crash.refusal()]
+        if not self._found:
+            self.problem = f"No pause can be tried: {self._refused[0].refusal()}."
+            return
+        for crash in _sample_crashes(self._found, self.most, first.seed):
             if self.problem or len(self.failures) == self.most_failures:
                 self._stopped = True
                 return
@@ -197,6 +259,8 @@ class PointSweep:
             self._skipped += 1
             return
         self._tried.append(crash)
+        self._woke_replaced += run.woke_replaced
+        self._not_resumed += run.is_still_paused
         if outcome.error:
             self.failures.append((run, outcome))
         elif run.still_down():
@@ -236,8 +300,9 @@ class PointSweep:
         tried = {crash.point for crash in self._tried}
         reached = {crash.point for crash in self._found}
         kinds = sorted({point.partition(".")[0] for point in tried})
+        faults = " and ".join(word for kind, word in (("kill", "crashes"), ("pause", "pauses")) if kind in self.kinds)
         parts = [
-            f"{len(self._tried)} of {len(self._found)} crashes of {', '.join(map(_format_target, self.targets))}, "
+            f"{len(self._tried)} of {len(self._found)} {faults} of {', '.join(map(_format_target, self.targets))}, "
             f"at {len(tried)} of {len(reached)} points ({', '.join(kinds)})"
         ]
         if "*" not in self.points:
@@ -248,6 +313,8 @@ class PointSweep:
             parts.append(f"{len(self.failures)} failed")
         if self._not_restarted:
             parts.append(f"{self._not_restarted} ended before the restart")
+        if "pause" in self.kinds:
+            parts += self._pause_summary()
         if self._skipped:
             parts.append(f"{self._skipped} more skipped by the test")
         if self._stopped:
@@ -256,32 +323,46 @@ class PointSweep:
             parts.append(f"a sample of {self.most}")
         return "; ".join(parts)
 
+    def _pause_summary(self) -> Iterator[str]:
+        pauses = sum(crash.is_pause for crash in self._tried)
+        yield f"in {self._woke_replaced} of {pauses} pauses another peer took over and the paused one then woke"
+        yield f"{self._not_resumed} ended during the pause"
+        if self._refused:
+            yield f"{len(self._refused)} more skipped, because a simulated peer cannot pause while it starts"
+        if not self._woke_replaced:
+            yield NO_TAKEOVER_REMARK
+
 
 def _format_target(target: CrashTarget) -> str:
     return f"group {target}" if isinstance(target, int) else target
 
 
 def _select_crashes(
-    visits: Sequence[PointVisit], targets: Sequence[CrashTarget], points: Sequence[str]
+    visits: Sequence[PointVisit],
+    targets: Sequence[CrashTarget],
+    points: Sequence[str],
+    kinds: Sequence[str] = ("kill",),
 ) -> list[PlannedCrash]:
-    """Return a planned crash for each of `visits` that matches `targets` and the patterns `points`, in time order."""
+    """Return a fault of each of the `kinds` for each of `visits` that matches `targets` and the patterns `points`, in
+    time order."""
     chosen = (
-        PlannedCrash(visit.peer, visit.point, visit.occurrence, isinstance(target, int))
+        PlannedCrash(*visit[:3], whole_group=kind == "kill" and isinstance(target, int), is_pause=kind == "pause")
         for visit in visits
         if any(fnmatchcase(visit.point, pattern) for pattern in points)
         for target in targets
         if (visit.gid == target if isinstance(target, int) else fnmatchcase(visit.peer, target))
+        for kind in kinds
     )
     return list(dict.fromkeys(chosen))
 
 
 def _sample_crashes(crashes: list[PlannedCrash], most: int | None, seed: int) -> list[PlannedCrash]:
     """Return a random sample of at most `most` of `crashes`, in their original order. Points are sampled round-robin,
-    so that a frequent point does not crowd out a rare one."""
-    turns: Counter[str] = Counter()
+    so that a frequent point does not crowd out a rare one, nor do crashes crowd out pauses."""
+    turns: Counter[tuple[str, bool]] = Counter()
     turn_of = {}
     for crash in sub_rng(seed, "cluster sweep").sample(crashes, len(crashes)):
-        turns[crash.point] += 1
-        turn_of[crash] = turns[crash.point]
+        turns[crash.point, crash.is_pause] += 1
+        turn_of[crash] = turns[crash.point, crash.is_pause]
     chosen = set(sorted(turn_of, key=turn_of.__getitem__)[:most])
     return [crash for crash in crashes if crash in chosen]

@@ -146,6 +146,10 @@ class TcpHost(SimHost):
         super().pause()
         self.machine.pause()
 
+    def _pause_at_point(self) -> None:
+        self.machine._pause_in_turn()
+        super()._pause_at_point()
+
     def resume(self) -> None:
         """See `SimHost.resume`."""
         self.machine.resume()

@@ -299,7 +299,7 @@ class Host:
     def _end(self) -> list[PortBinding]:
         """End the host's programs and close their files. Return the port bindings that they had."""
         assert self is not self._world.here, "the host of the test itself cannot go down"
-        self._running = self.paused = False
+        self._running = self.paused = self._ports.is_muted = False
         bindings = self._ports.release_all()
         self._end_tasks(self._world._spawn)
         self._crash_points.end()
@@ -338,13 +338,19 @@ class Host:
             self._record_state("paused", "is paused")
             self.paused = True
             if self._system.root is not None:
-                tasks.pause_tree(self._system.root)
+                tasks.pause_tree(self._system.root, new_tasks=self._ports.is_muted)
+
+    def _pause_in_turn(self) -> None:
+        """Pause the host from within its own code. That code runs on until its next wait, so until `resume` the host's
+        sockets take no data, and its new tasks do not begin."""
+        self._ports.is_muted = True
+        self.pause()
 
     def resume(self) -> None:
         """Let its processes continue."""
         if self.paused:
             self._record_state("up", "continues")
-            self.paused = False
+            self.paused = self._ports.is_muted = False
             if self._system.root is not None:
                 tasks.resume_tree(self._system.root)
 

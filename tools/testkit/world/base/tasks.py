@@ -114,9 +114,10 @@ class _PausedCoroutine(_CoroutineProxy):
     """The coroutine proxy of a paused task. It holds back the outcome that Trio sends, and delivers it when the task
     resumes."""
 
-    def __init__(self, task: trio.lowlevel.Task) -> None:
+    def __init__(self, task: trio.lowlevel.Task, pauses_new_tasks: bool) -> None:
         self.task = task
         self.coro = task.coro
+        self.pauses_new_tasks = pauses_new_tasks
         self.asleep = False
         self._missed: Any = None
         _replace_coroutine(task, self)
@@ -227,22 +228,23 @@ def _release_interrupted_acquire(down: HostDown) -> None:
                     names["self"].release()
 
 
-class _DeadHostSpawnKiller(trio.abc.Instrument):
-    """A Trio instrument that kills the tasks which a crashed program starts in a `finally` block, before their first
-    step."""
+class _SpawnWatcher(trio.abc.Instrument):
+    """A Trio instrument that stops new tasks before their first step: those that a crashed program starts in a
+    `finally` block, and those that a program starts after it was paused in the middle of its turn."""
 
     def task_spawned(self, task: trio.lowlevel.Task) -> None:
-        """Mark the new `task` as dying if its parent task is dying."""
-        if task.parent_nursery is not None and isinstance(
-            parent := task.parent_nursery.parent_task.coro, _DyingCoroutine
-        ):
+        """Let the new `task` die or pause with its parent task."""
+        parent = None if task.parent_nursery is None else task.parent_nursery.parent_task.coro
+        if isinstance(parent, _DyingCoroutine):
             _DyingCoroutine(task, parent.remains, is_root=False)
+        elif isinstance(parent, _PausedCoroutine) and parent.pauses_new_tasks:
+            _PausedCoroutine(task, pauses_new_tasks=True)
 
 
 def track_new_tasks_and_generators() -> None:
     """Track the tasks and asynchronous generators that programs start, for the rest of this Trio run, so that a crash
     can end them."""
-    trio.lowlevel.add_instrument(_DeadHostSpawnKiller())
+    trio.lowlevel.add_instrument(_SpawnWatcher())
     tell_trio = sys.get_asyncgen_hooks().firstiter
     assert tell_trio is not None
 
@@ -269,10 +271,10 @@ def _close_generators(remains: list[object]) -> None:
                 message = closing.send(Error(HostDown()))
 
 
-def pause_tree(root: trio.lowlevel.Task) -> None:
-    """Pause the task `root` and all its descendants."""
+def pause_tree(root: trio.lowlevel.Task, *, new_tasks: bool = False) -> None:
+    """Pause the task `root` and all its descendants. With `new_tasks`, also those that are started during the pause."""
     for task in list(task_tree(root)):
-        _PausedCoroutine(task)
+        _PausedCoroutine(task, new_tasks)
 
 
 def resume_tree(root: trio.lowlevel.Task) -> None:

@@ -70,6 +70,8 @@ class HostNetworkStack:
         self.name, self.power, self.latency, self._rng = system.name, system.power, system.latency, system.rng
         self.net, self.addresses, self.watcher = net, addresses, watcher
         self.ends: dict[TcpEndpoint, None] = {}
+        self.is_muted = False
+        """Whether each TCP send would block, because the host was paused in the middle of a turn."""
         self.has_connected = self.has_listened = False
         """Whether the host has ever listened on a TCP port, or bound a fixed UDP port. With `has_connected` (it has
         addressed another host), this tells servers from clients."""

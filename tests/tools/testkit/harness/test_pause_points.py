@@ -1,0 +1,187 @@
+"""`pause_at` holds a peer at a named point, with real processes and in both simulators."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from shardkv.testing import Cluster, ClusterError, ProcessCluster, SimCluster, Simulation, World, start_cluster
+from shardkv.tools.testkit.harness.scenario import annotate_steps
+from shardkv.tools.testkit.harness.watchdog import find_peer_processes
+from shardkv.tools.testkit.sim_cluster.crash_points import watch_named_points
+
+ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
+SERVER = "server-1-0"
+Simulate = Callable[..., None]
+
+
+@pytest.fixture(params=["messages", "sockets"])
+def simulate(request: pytest.FixtureRequest) -> Simulate:
+    def run(body: Callable[[SimCluster], Awaitable[None]], **layout: Any) -> None:
+        async def main(world: Any) -> None:
+            await body(await start_cluster(world, **ONE | layout))
+
+        if request.param == "messages":
+            Simulation(1, 600)(main)
+            return
+        world = World(1)
+        try:
+            world.run(main, world)
+        finally:
+            world.close()
+
+    return run
+
+
+async def test_a_successor_finishes_the_move_of_a_paused_leader_which_then_agrees(shardkv_both):
+    async with shardkv_both(replicas=1, shards=1) as cluster, cluster.client() as kv:
+        control, leader = cluster.controller_client(), await cluster.leader(0)
+        await kv.put("key", b"value")
+        async with cluster.pause_at(leader, "move.freeze.done"):
+            num = await control.move(0, 2)
+        assert cluster._state(leader) == "paused" and await cluster.leader(0) != leader
+        assert (await cluster.stored_config(leader)).num < num
+        cluster.resume(leader)
+        await cluster.settle()
+        config = await cluster.stored_config(leader)
+        assert config == await control.query() and (config.num, list(config.shards)) == (num, [2])
+        assert (await kv.get("key")).value == b"value"
+        block, pause, resume = annotate_steps(cluster._faults.steps, len(cluster._faults.steps))
+        assert block.text == f"pause_at {leader} move.freeze.done" and pause.source == block.source
+        assert block.time_ms <= pause.time_ms < pause.until_ms == resume.time_ms and pause.is_fault
+
+
+async def nothing_is_acknowledged(cluster: Cluster, kv: Any, point: str) -> None:
+    is_done = trio.Event()
+
+    async def put() -> None:
+        await kv.put(point, b"value")
+        is_done.set()
+
+    async with trio.open_nursery() as nursery:
+        async with cluster.pause_at(SERVER, point):
+            nursery.start_soon(put)
+        await trio.sleep(0.3)
+        assert not is_done.is_set()
+        cluster.resume(SERVER)
+
+
+@pytest.mark.medium
+def test_a_simulated_peer_acknowledges_a_write_only_after_its_pause(simulate: Simulate) -> None:
+    async def body(cluster: SimCluster) -> None:
+        await (kv := cluster.client()).put("first", b"")
+        for point in ("save.begin", "save.commit", "save.done", "reply"):
+            await nothing_is_acknowledged(cluster, kv, point)
+
+    simulate(body)
+
+
+@pytest.mark.medium
+def test_a_snapshot_leaves_only_after_the_pause(simulate: Simulate) -> None:
+    async def body(cluster: SimCluster) -> None:
+        leader, seen = await cluster.leader(1), []
+        follower = next(name for name in cluster.addresses(1) if name != leader)
+        await cluster.kill(follower)
+        await cluster.snapshot(1)
+        with watch_named_points(cluster.group(1), lambda _, point: seen.append(point)):
+            async with cluster.pause_at(leader, "snapshot.send"):
+                await cluster.start(follower)
+            await trio.sleep(0.1)  # too short for an election
+            assert not any(point.startswith(("snapshot.stage", "snapshot.intent")) for point in seen)
+            cluster.resume(leader)
+            await cluster.settle(1)
+        assert "snapshot.flip.done" in seen
+
+    simulate(body, replicas=3)
+
+
+@pytest.mark.medium
+def test_a_replaced_leader_sends_its_request_after_the_pause_and_not_before(simulate: Simulate) -> None:
+    async def body(cluster: SimCluster) -> None:
+        control, leader = cluster.controller_client(), await cluster.leader(0)
+        await control.move(0, 2)
+        await control.move(0, 1)
+        await cluster.settle()
+        log = cluster.group(1).peers[0].node.core.state.log
+        before = log.last.index
+        async with trio.open_nursery() as nursery, cluster.pause_at(leader, "move.freeze.begin"):
+            nursery.start_soon(control.move, 0, 2)
+            while cluster._state(leader) != "paused":
+                await trio.sleep(0.001)
+            await trio.sleep(0.1)  # too short for an election
+            assert log.last.index == before
+        await trio.sleep(5)
+        await cluster.settle()
+        before = log.last.index
+        cluster.resume(leader)
+        await trio.sleep(1)
+        assert log.last.index == before + 1
+
+    simulate(body, ctrl_peers=3, groups=2)
+
+
+def test_a_pause_that_cannot_happen_is_an_error(simulate: Simulate) -> None:
+    async def body(cluster: SimCluster) -> None:
+        for point, options, text in (
+            ("start.done", {}, "^a simulated peer starts in one step, so it cannot pause at start.done: use shardkv_"),
+            ("move.freeze.don", {}, "did you mean move.freeze.done"),
+            ("reply", {"occurrence": 0}, "it must be a whole number"),
+            ("move.freeze.done", {"limit_s": 0.1}, "has not reached move.freeze.done in the block .* it still runs"),
+        ):
+            with pytest.raises(ClusterError, match=text):
+                async with cluster.pause_at(SERVER, point, **options):
+                    pass
+        with pytest.raises(ClusterError, match="another block of pause_at waits"):
+            async with cluster.pause_at(SERVER, "reply"), cluster.crash_at(SERVER, "reply"):
+                pass
+        await cluster.client().put("key", b"no trap is left")
+
+    simulate(body)
+
+
+async def test_a_new_peer_is_paused_and_then_killed_in_the_block(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        async with cluster.pause_at("server-1-1", "save.done"):
+            name = await cluster.add_peer(1)
+            assert cluster._state(name) == "paused"
+            await cluster.kill(name)
+        await cluster.start(name)
+        await cluster.settle()
+        assert [step.call for step in cluster._faults.steps] == ["pause_at", "add_peer", "pause", "kill", "start"]
+
+
+@pytest.mark.process
+@pytest.mark.slow
+async def test_a_real_peer_stops_exactly_at_its_point_also_while_it_starts(tmp_path: Path) -> None:
+    async with ProcessCluster(tmp_path / "cluster", **ONE) as cluster, cluster.client(deadline_s=60) as kv:
+        await kv.put("first", b"")
+        for point in ("save.commit", "reply"):
+            await nothing_is_acknowledged(cluster, kv, point)
+        await cluster.kill(SERVER)
+        starts = len((await cluster.disk(SERVER)).starts())
+        async with cluster.pause_at(SERVER, "start.begin"):
+            await cluster.start(SERVER)
+        assert cluster._state(SERVER) == "paused" and len((await cluster.disk(SERVER)).starts()) == starts
+        cluster.resume(SERVER)
+        assert (await kv.get("reply")).value == b"value"
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["fails", "is cancelled"])
+async def test_a_test_that_ends_during_a_pause_leaves_no_process(tmp_path: Path, ending: str) -> None:
+    folder = tmp_path / "cluster"
+    with trio.CancelScope() as scope, pytest.raises(ZeroDivisionError):
+        async with ProcessCluster(folder, **ONE) as cluster, cluster.pause_at(SERVER, "start.done"):
+            await cluster.kill(SERVER)
+            await cluster.start(SERVER)
+            assert cluster._state(SERVER) == "paused"
+            if ending == "fails":
+                raise ZeroDivisionError
+            scope.cancel()
+            await trio.sleep_forever()
+    assert [process.is_running() for process in find_peer_processes(folder)] == [False, False]
