@@ -145,4 +145,5 @@ def test_the_record_of_release_1_0_0_is_read(tmp_path):
     old = {"end_ms": 9, "steps": steps, "failure": failure | {"excerpt": "> 2 f()", "raised_at": "app.py:1"}}
     (tmp_path / RECORD_FILE).write_text(json.dumps(old))
     record = read_record(tmp_path)
-    assert (record.raised_ms, record.steps[0].peers, record.failure.source) == (7, [], "test_a.py:2")
+    assert (record.raised_ms, record.steps[0].peers, record.failure.source) == (7, [], "app.py:1")
+    assert record.failure.callers == {"test_a.py:2": "> 2 f()"}

@@ -1,17 +1,18 @@
 """The record that a failed test leaves beside the disks of its cluster: what it did, and when and how it ended.
 
-The file is private to shardkv, and may change with each release. **The rule**: a record that cannot be read counts as
-missing.
+The file is private to shardkv, and may change with each release, but those of older releases stay readable. **The
+rule**: a record that cannot be read counts as missing.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field, is_dataclass
+from dataclasses import asdict, dataclass, field, is_dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
+from shardkv.places import parse_peer_name
 from shardkv.tools.common.client_calls import RecordedCalls
 from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.user_files import read_text
@@ -97,12 +98,30 @@ def _read_file(file: Path, modified_ns: int) -> ScenarioRecord | None:
     """Parse the record in `file`, or return None if it is invalid. `modified_ns` is only part of the cache key, so that
     a changed file is read again."""
     try:
-        record: ScenarioRecord = _typed_value_from_json(
-            ScenarioRecord, json.loads(read_text(file, MAX_RECORD_FILE_BYTES))
-        )
+        stored = json.loads(read_text(file, MAX_RECORD_FILE_BYTES))
+        record: ScenarioRecord = _typed_value_from_json(ScenarioRecord, stored)
+        if record.failure and "raised_at" in stored["failure"]:  # which only 1.0.0 wrote
+            failure = _with_innermost_line(record.failure, _typed_value_from_json(str, stored["failure"]["raised_at"]))
+            return replace(record, failure=failure, steps=[_with_call(step, record.exits) for step in record.steps])
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     return record
+
+
+def _with_innermost_line(failure: FailedTest, raised_at: str) -> FailedTest:
+    """Convert a failure of 1.0.0, whose `source` is the test's own line. It has no code for the line `raised_at`."""
+    if not raised_at:
+        return failure
+    return replace(failure, source=raised_at, excerpt="", callers={failure.source: failure.excerpt})
+
+
+def _with_call(step: Step, exits: list[KnownExit]) -> Step:
+    """Complete a step of 1.0.0 from its text, such as "kill server-1-0" or "crash_group 1"."""
+    call, _, target = step.text.partition(" ")
+    peers = [target] if parse_peer_name(target) else []
+    if call == "crash_group":
+        peers = [known.peer for known in exits if (known.time_ms, known.source) == (round(step.time_ms), step.source)]
+    return replace(step, call=call, peers=peers)
 
 
 _field_types = lru_cache(get_type_hints)
