@@ -16,6 +16,7 @@ from shardkv.ctrler.config_store import (
     unpack_outcome,
     unpack_past_config,
 )
+from shardkv.ctrler.repairs import REPAIRS_KEY, unpack_repairs
 from shardkv.machine.versioned import StoredRow
 from shardkv.store.engine import StoreError
 from shardkv.tools.common.client_calls import request_digest
@@ -34,9 +35,9 @@ def write_effects(
     """Replay the peer's history from the index `since` on, and yield a row for each operation that matters.
 
     For a shard group, these are the writes of `sessions`, which maps a session in hex to the lowest number that is
-    wanted. For the controllers, they are the records that name a request or a configuration. Each row has `index` and
-    `term`, its `subject` (a write, a request or a configuration's number), and an `outcome` that is None if the state
-    before its entry is gone.
+    wanted. For the controllers, they are the records that name a request, a configuration or a repair. Each row has
+    `index` and `term`, its `subject` (a write, a request, a configuration's number or "repairs"), and an `outcome` that
+    is None if the state before its entry is gone.
 
     The last row has `gap_end`, the last index whose entry is missing (or 0), and the `cpu_s` that the replay took.
     Raises `StoreError`, also after `cpu_limit_s`.
@@ -111,7 +112,7 @@ def _changes(applied: AppliedOperation, time_ms: int) -> Iterator[Row]:
 
 
 def _controller_record(put: Command | None) -> Row:
-    """Describe a record that says what has become of a request. Return {} for any other record."""
+    """Describe a record that says what has become of a request, or of the controllers. Return {} for any other record."""
     if not isinstance(put, Put):
         return {}
     kind, _, name = put.key.decode(errors="replace").partition("/")
@@ -127,4 +128,6 @@ def _controller_record(put: Command | None) -> Row:
     if kind == CURRENT_CONFIG_KEY:
         config = unpack_config(put.value)
         return {"record": "in force", "subject": config.num, "owners": config.shards, "groups": sorted(config.groups)}
+    if kind == REPAIRS_KEY:
+        return {"record": "repairs", "subject": "repairs", "epoch": unpack_repairs(put.value).epoch}
     return {}

@@ -29,7 +29,7 @@ from shardkv.tools.common.client_calls import (
 from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
-from shardkv.tools.inspect.text.call_values import NO_VALUE, show_key, show_value
+from shardkv.tools.inspect.text.call_values import show_change, show_key
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 
 JOIN_CPU_LIMIT_S = 5.0
@@ -69,8 +69,14 @@ class _Join:
         self._cpu_deadline_s, self._changes = time.process_time() + JOIN_CPU_LIMIT_S, 0
         wanted = [gid for gid in groups if (self._sessions if gid else any(write.request for write in writes))]
         self._doubts = [doubt.text for doubt in disks.cluster_doubts()] if wanted else []
-        for gid in wanted:
+        self._without_log = [gid for gid in wanted if not groups[gid].shapes]  # such as a kvsrv
+        for gid in (gid for gid in wanted if gid not in self._without_log):
             self._read_group(groups[gid], disks)
+        self._gap_reasons = {gid: f"group {gid} lacks entries up to {end}" for gid, end in self._gap_ends.items()}
+        # Each rebuild raises the epoch. The log before it was lost, although no index is missing from the new one.
+        rebuild = max(self._rows["repairs"], key=lambda row: row["epoch"], default=None)
+        if rebuild and rebuild["epoch"] and rebuild["index"] > self._gap_ends[0]:
+            self._gap_ends[0], self._gap_reasons[0] = rebuild["index"], "the controllers were rebuilt from the groups"
 
     def _read_group(self, group: GroupHistory, disks: AvailableDisks) -> None:
         proof = group.commitment()
@@ -133,9 +139,9 @@ class _Join:
                 return _at(row, NOT_KNOWN, f"its entry {row['index']} in group {row['gid']} is not committed so far")
             if row["committed"] == "yes" and row["outcome"] is None:
                 return _at(row, NOT_KNOWN, f"the state before its entry {row['index']} in group {row['gid']} is gone")
-        for gid in gaps:
+        for gid in (*self._without_log, *gaps):
             if bool(gid) != bool(write.request):
-                return WriteEffect(NOT_KNOWN, f"group {gid} lacks entries up to {self._gap_ends[gid]}")
+                return WriteEffect(NOT_KNOWN, self._gap_reasons.get(gid, f"group {gid} has no log that can be read"))
         if self._doubts:
             return WriteEffect(NOT_KNOWN, escape_unprintable(f"the logs may not be whole: {self._doubts[0]}"))
         if not rows:
@@ -162,10 +168,8 @@ class _Join:
     def _change(self, row: Row) -> Change:
         if time.process_time() > self._cpu_deadline_s:  # it takes long to search a binary value for tokens
             raise TimeoutError("the calls have changed too many values")
-        old, new = (
-            NO_VALUE if value is None else show_value(bytes.fromhex(value[0]), value[1], self._hide)
-            for value in (row["old"], row["new"])
-        )
+        before, after = (value and (bytes.fromhex(value[0]), value[1]) for value in (row["old"], row["new"]))
+        old, new = show_change(before, after, self._hide)
         return Change(show_key(bytes.fromhex(row["key"]), self._hide), old, new + row["ttl"])
 
     def _change_effect(self, write: SentWrite, rows: Sequence[Row]) -> WriteEffect | None:

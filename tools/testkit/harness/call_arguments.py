@@ -80,8 +80,9 @@ def keys_in_copy(copy: Any) -> list[bytes]:
     """Return the keys in the copy of a key, of a list of keys, steps or rows, or of a mapping by key. Return none
     if the copy lacks some, because a part would pass for the whole."""
     if isinstance(copy, _Text):
-        return [copy.head]
+        copy = Items("", [copy])
     items = copy.items if isinstance(copy, Items) and len(copy.items) >= copy.size else []
     # A mapping's item, a transaction's step and a row begin with their key.
     firsts = (item.items[0] if isinstance(item, Items) and item.items else item for item in items)
-    return [first.head for first in firsts if isinstance(first, _Text)]
+    keys = [first for first in firsts if isinstance(first, _Text)]
+    return [key.head for key in keys] if all(len(key.head) == key.size for key in keys) else []
