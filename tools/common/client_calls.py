@@ -59,11 +59,12 @@ class ClientCall:
 @dataclass(frozen=True)
 class RecordedCalls:
     """The newest `calls` of a test in the order in which they began, and the number of older ones that were dropped.
-    `excerpts` has the code around each call's `source`."""
+    `excerpts` has the code around each call's `source`. `elsewhere` counts the test's calls to other clusters."""
 
     calls: list[ClientCall] = field(default_factory=list)
     dropped: int = 0
     excerpts: dict[str, str] = field(default_factory=dict)
+    elsewhere: int = 0
 
 
 @dataclass(frozen=True)

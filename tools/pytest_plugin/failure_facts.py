@@ -48,13 +48,14 @@ def prepare_page(
 
         page = build_world_failure_page(test, errors, world, subjects[-1].sweep_run)
     draw: Callable[[], tuple[str, list[str]]] = lambda: (secrets.hide(page.html()), [])  # noqa: E731
-    last_step_ms = 0.0
+    last_step_ms, all_calls = 0.0, sum(faults.calls.count for _, _, faults in clusters)
     for number, (folder, record, faults) in enumerate(clusters, 1):
         from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE
         from shardkv.tools.testkit.harness.scenario import add_failure_to_record
 
         record = add_failure_to_record(record, test, *first_cleanup_step(faults.steps, errors, record.end_ms))
-        record = replace(record, client_calls=faults.calls.recorded(secrets.hide))
+        calls = replace(faults.calls.recorded(secrets.hide), elsewhere=all_calls - faults.calls.count)
+        record = replace(record, client_calls=calls)
         if len(clusters) > 1:
             record = replace(record, run=f"{record.run}, cluster {number} of {len(clusters)}")
         write_private(folder / RECORD_FILE, secrets.hide(record.as_json()))

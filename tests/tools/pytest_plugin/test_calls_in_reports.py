@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.places import TOKEN_FILE
 from tests.support.inner_pytest import failure_reports, run_test_file
 from tests.tools.page_contents import PageContents
 
@@ -42,3 +43,59 @@ def test_a_call_that_raised_maybe_and_took_effect_is_named(tmp_path, kind):
     if kind == "sim":
         line = r"  add\(balance, 5, deadline_s=0.4\) at test_suite.py:12: took effect, entry \d+: 10 -> 15"
         assert re.search(rf"1 call raised Maybe, and took effect:\n{line}\nits page: ", report), report
+
+
+REAL_SUITE = """
+import sys, pytest, trio
+
+pytestmark = pytest.mark.trio
+SMALL = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 2}
+
+async def test_kvsrv_and_another_cluster(shardkv_cluster):
+    async with shardkv_cluster(store="kvsrv", **SMALL) as cluster, cluster.client(deadline_s=60) as kv:
+        token = (cluster.folder / "TOKEN_FILE").read_text().strip()[-64:]
+        print(f"the token backwards: {token[::-1]}")
+        for state in ("paid", "open"):
+            await kv.put("a", f"{'x' * 100} {state} {token} {'x' * 221} {token}".encode())
+        await kv.put("a", f"{'x' * 100} open {token} {'x' * 221} ...".encode())
+        await cluster.controller_client().leave([2])
+        async with shardkv_cluster(**SMALL | {"groups": 1}) as other, other.client(deadline_s=60) as other_kv:
+            await other_kv.get("a", None)
+        cluster.heal()
+        assert False
+
+async def test_rebuild(shardkv_cluster):
+    async with shardkv_cluster(**SMALL) as cluster:
+        await cluster.controller_client().leave([2])
+        await cluster.kill("server-0-0")
+        await cluster.wipe("server-0-0")
+        await trio.run_process([sys.executable, "-m", "shardkv", "ctrl", "rebuild", "--dir", cluster.folder])
+        await cluster.controller_client().move(0, 1)
+        assert False
+""".replace("TOKEN_FILE", TOKEN_FILE)
+
+
+def report_and_page(folder, test):
+    output = run_test_file(folder, REAL_SUITE, "-k", test, f"--basetemp={folder / 'runs'}", others=True)
+    (report,) = failure_reports(output).values()
+    assert "its page" in report, report
+    return report, PageContents(Path(re.search("its page: (.*)", report)[1]).read_text()).words
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_page_has_the_changes_beside_a_kvsrv_but_no_token_and_no_other_cluster(tmp_path):
+    report, words = report_and_page(tmp_path, "test_kvsrv")
+    assert re.search(r"x paid \(hidden\) x+\.\.\. \(457 bytes\) → \.\.\.x+ open \(hidden\)", words)
+    assert "not known: group 0 has no log that can be read" in words
+    assert "This page lacks the test's 1 call to other clusters." in words
+    token = re.search("the token backwards: ([0-9a-f]{64})", report)[1][::-1]
+    assert f"x {token[:3]}" not in words and not any(token[at : at + 10] in words for at in range(55))
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_change_before_a_rebuild_is_not_said_to_have_no_entry(tmp_path):
+    _, words = report_and_page(tmp_path, "test_rebuild")
+    assert "not known: the controllers were rebuilt" in words and "no entry" not in words
+    assert re.search(r"entry \d+: configuration: \d+ → \d+", words)

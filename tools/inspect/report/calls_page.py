@@ -25,10 +25,12 @@ from shardkv.tools.common.page import (
 )
 from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
-from shardkv.tools.inspect.report.calls_text import JoinedCall, joined_calls, listed, maybe_title
+from shardkv.tools.inspect.report.calls_text import JoinedCall, joined_calls, listed, maybe_errors, maybe_title
 from shardkv.tools.inspect.report.crash_table import time_of_day
 
 CALLS_TAB = "Calls"
+FIRST_TOPIC = "writes, errors, last read"
+"""The filter with which the table opens."""
 MAX_UNGROUPED_CLIENTS = 4
 """More clients than this get a heading in the chart, under which their lanes can be folded."""
 MAX_DETAILS = 20
@@ -40,40 +42,39 @@ TIME_SLACK_MS = 1
 CALL_SPAN_KINDS = (
     SpanKind("call", "a call", "half", COLOUR_NEUTRAL, minor=True),
     SpanKind("unanswered", "a call that raises, or has not returned", "dashed", COLOUR_MUTED, told=True, minor=True),
-    SpanKind("maybe", "Maybe, and took effect", colour=3, told=True),
 )
 
 
 def page_with_calls(page: Page, record: ScenarioRecord, effects: CallEffects) -> Page:
     """Add the calls in `record` to the page of its failed test, whose first card must be the failure."""
     calls = joined_calls(record.client_calls, effects)
+    failure, *others = page.incidents
+    if elsewhere := record.client_calls.elsewhere:
+        lack = f"This page lacks the test's {pluralize(elsewhere, 'call')} to other clusters."
+        failure = failure._replace(text=f"{failure.text} {lack}")
+        page = replace(page, incidents=[failure, *others])
     if not calls:
         return page
     chart = next(block for block in page.blocks if isinstance(block, Lanes) and block.timed)
-    failure, *others = page.incidents
-    cards, topics = [failure._replace(tab=CALLS_TAB)], {}
     read = _last_read(calls, record.raised_ms)
     if read:
-        # The call that has failed the test may be a later one, of another key.
-        later = calls[calls.index(read) :]
-        failed = [one for one in later if one.call.error or one.call.end_ms is None]
-        of_keys = _calls_of(calls, read.call.keys)
-        # Alone, the read would explain nothing: the fault may be a write to the wrong key.
-        if len(of_keys) > 1:
-            cards[0] = cards[0]._replace(topic=_topic(read.call.keys))
-            topics[cards[0].topic] = [*of_keys, *failed]
-        cards[0] = _with_last_read(cards[0], read)
+        label = "Last read of this cluster" if elsewhere else "Last read"
+        failure = failure._replace(details=[*failure.details, (label, f"{read.place}: {read.told()}")])
+    cards, kinds = [failure._replace(tab=CALLS_TAB, topic=FIRST_TOPIC)], [*chart.kinds, *CALL_SPAN_KINDS]
+    topics = {FIRST_TOPIC: [one for one in calls if not one.call.is_read or one.has_failed or one is read]}
     if maybes := [one for one in calls if one.is_maybe_with_effect]:
         keys = sorted({key for one in maybes for key in one.call.keys})
-        cards.append(_maybe_card(maybes, record, chart.axis)._replace(topic=_topic(keys), view=failure.view))
-        topics.setdefault(_topic(keys), []).extend([*maybes, *_calls_of(calls, keys)])
+        topic = f"only {listed(keys)}" if keys else ""
+        cards.append(_maybe_card(maybes, record, chart.axis)._replace(topic=topic, view=failure.view))
+        topics[topic] = [*maybes, *_calls_of(calls, keys)]
+        kinds.append(SpanKind("maybe", f"{maybe_errors(maybes)}, and took effect", colour=3, told=True))
     # The clients come after the lanes that have no heading, such as the test's steps.
     above = list(takewhile(lambda lane: not lane.group, chart.lanes))
     with_clients = replace(
         chart,
         title="Calls and peers over time",
         lanes=[*above, *_client_lanes(calls, chart.axis), *chart.lanes[len(above) :]],
-        kinds=[*chart.kinds, *CALL_SPAN_KINDS],
+        kinds=kinds,
     )
     table = _calls_table(calls, record, effects, chart.axis, topics, read.call.keys if read else ())
     blocks = [with_clients, table, *(block for block in page.blocks if block is not chart)]
@@ -93,19 +94,6 @@ def _calls_of(calls: Sequence[JoinedCall], keys: Collection[str]) -> list[Joined
     return [one for one in calls if wanted & one.touched_keys()]
 
 
-def _topic(keys: Sequence[str]) -> str:
-    return f"only {listed(keys)}" if keys else ""
-
-
-def _with_last_read(card: Card, read: JoinedCall) -> Card:
-    if card.topic:
-        text = f"The last read was of {listed(read.call.keys)}, so the table opens on its calls."
-    else:
-        text = f"The last read was {read.call.text}."
-    details = [*card.details, ("Last read", f"{read.place}: {read.told()}")]
-    return card._replace(text=f"{text} {card.text}", details=details)
-
-
 def _position(axis: Axis, time_ms: float | None) -> float:
     """Return the place of a time on the chart. None is the chart's end."""
     return axis.end if time_ms is None else min(max(time_ms - axis.zero_ms, 0) / 1000, axis.end)
@@ -115,11 +103,11 @@ def _maybe_card(maybes: Sequence[JoinedCall], record: ScenarioRecord, axis: Axis
     last, excerpts = maybes[-MAX_DETAILS:], record.client_calls.excerpts
     sources, first = dict.fromkeys(one.call.source for one in last), _position(axis, last[0].call.begin_ms)
     return Card(
-        maybe_title(len(maybes)),
+        maybe_title(maybes),
         f"{listed(list(dict.fromkeys(one.place for one in maybes)))}.",
         tone="warn",
         during=(first, first),
-        label="Maybe",
+        label=maybe_errors(maybes),
         tab=CALLS_TAB,
         details=[(one.call.client, "\n".join([one.place, *one.log_says()])) for one in last],
         excerpts=[(source, excerpts[source]) for source in sources if excerpts.get(source)],
@@ -130,7 +118,7 @@ def _client_lanes(calls: Sequence[JoinedCall], axis: Axis) -> list[Lane]:
     spans: dict[str, list[Span]] = {}
     for one in calls:
         call = one.call
-        kind = "unanswered" if call.error or call.end_ms is None else "call"
+        kind = "unanswered" if one.has_failed else "call"
         begin, end = _position(axis, call.begin_ms), _position(axis, call.end_ms)
         label = f"{call.text.partition('(')[0]}: {call.error}".removesuffix(": ")
         span = Span("maybe" if one.is_maybe_with_effect else kind, begin, end, f"{one.place}: {one.told()}", label)
@@ -161,7 +149,12 @@ def _calls_table(
     # Calls from before the oldest recorded one are missing, so the steps of that time would mislead.
     since_ms = calls[0].call.begin_ms if record.client_calls.dropped else 0
     steps = [step for step in record.steps if step.depth < 2 and not step.is_cleanup and step.time_ms >= since_ms]
-    rows = [(step.time_ms, row(step.time_ms, step.source, step.text)._replace(tone="step")) for step in steps]
+    # At first the steps leave the room to the writes. The chart and the list beside it have them too.
+    with_steps = [topic for topic in topics if topic != FIRST_TOPIC]
+    rows = [
+        (step.time_ms, row(step.time_ms, step.source, step.text)._replace(tone="step", topics=with_steps))
+        for step in steps
+    ]
     shown = {topic: set(map(id, its)) for topic, its in topics.items()}
     has_several_clients = len({one.call.client for one in calls}) > 1
     for one in calls:
@@ -190,6 +183,7 @@ def _calls_table(
 def _call_details(one: JoinedCall) -> Iterator[tuple[str, str]]:
     """Yield what a call's row has no room for."""
     yield "client", one.call.client
+    yield from (("key", key) for key in one.long_keys())
     if one.call.end_ms is not None:
         yield "lasted", f"{(one.call.end_ms - one.call.begin_ms) / 1000:.3f} s"
     for effect in one.effects[:MAX_DETAILS]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.tools.common.client_calls import (
+    CONFIGURATION_KEY,
     NO_EFFECT,
     NO_ENTRY,
     NOT_KNOWN,
@@ -59,13 +60,13 @@ REPEATED_ADD = [
 ]
 
 
-def recorded(pairs, dropped=0):
-    calls = RecordedCalls([call for call, _ in pairs], dropped, {"jobs.py:17": f"> 17 kv.add({EVIL})"})
+def recorded(pairs, dropped=0, elsewhere=0):
+    calls = RecordedCalls([call for call, _ in pairs], dropped, {"jobs.py:17": f"> 17 kv.add({EVIL})"}, elsewhere)
     return calls, CallEffects([effects for _, effects in pairs])
 
 
-def page_of(pairs, dropped=0, effects=None):
-    calls, its_effects = recorded(pairs, dropped)
+def page_of(pairs, dropped=0, effects=None, elsewhere=0):
+    calls, its_effects = recorded(pairs, dropped, elsewhere)
     record = ScenarioRecord(
         FAILED_MS,
         steps=[Step(2000, "kill server-1-0", "test_a.py:4", is_fault=True)],
@@ -128,7 +129,6 @@ def test_a_call_with_many_writes_shows_that_of_the_key_read_last_and_counts_the_
     assert lines[0] == "took effect, entry 5: k5: 1 → 2" and lines[3:] == [
         "and 4 more writes: 3 took effect, 1 no entry"
     ]
-    assert page.incidents[0].topic == "only k5" and "add(k, 5)" in first_rows(page)
 
 
 @pytest.mark.parametrize(
@@ -136,18 +136,68 @@ def test_a_call_with_many_writes_shows_that_of_the_key_read_last_and_counts_the_
     [get(6000, "other", error="Cancelled"), get(6000, "other", end_ms=None), get(FAILED_MS + 5, "other", answer="5")],
 )
 def test_a_read_that_has_not_answered_before_the_failure_is_not_the_last_read(later):
-    assert page_of([*REPEATED_ADD, (later, [])]).incidents[0].topic == "only n"
+    details = dict(page_of([*REPEATED_ADD, (later, [])]).incidents[0].details)
+    assert details["Last read"] == "get(n) at jobs.py:37: b'10'"
 
 
-def test_a_later_call_that_raises_is_on_the_first_screen_whatever_its_key():
-    rows = first_rows(page_of([*REPEATED_ADD, (add(6000, "late", error="Unavailable"), [WriteEffect(NO_ENTRY)])]))
-    assert "add(late, 5)" in rows and "add(other, 5)" not in rows
+def test_the_table_opens_on_all_writes_the_calls_that_failed_and_the_last_read():
+    calls = [
+        add(1000, "a", answer="5"),
+        get(2000, "a", answer="5"),
+        get(3000, "missing", error="NoKey"),
+        get(3500, "hangs", end_ms=None),
+        add(4000, "b", answer="5"),
+        get(5000, "b", answer="5"),
+        get(6000, "c", answer="5"),
+    ]
+    page = page_of([(call, []) for call in calls])
+    assert page.incidents[0].tab == "Calls"
+    assert first_rows(page) == ["add(a, 5)", "get(missing)", "get(hangs)", "add(b, 5)", "get(c)", "the test fails"]
 
 
-@pytest.mark.parametrize("reads", [[], [(get(5000, "typo", error="NoKey"), [])]])
-def test_the_page_opens_on_all_calls_if_no_written_key_was_read(reads):
-    page = page_of([*REPEATED_ADD[:-1], *reads])
-    assert page.incidents[0].tab == "Calls" and {"add(other, 5)", "add(n, 5)"} <= set(first_rows(page))
+CANCELLED = (add(2000, error="Cancelled", next_call=1), [changed(4, "none", "5")])
+
+
+def test_a_cancelled_write_that_took_effect_is_named_if_its_line_called_again():
+    pairs = [CANCELLED, REPEATED_ADD[3]]
+    assert maybe_lines(*recorded(pairs)) == [
+        "1 call raised Cancelled, and took effect:",
+        "  add(n, 5) at jobs.py:17: took effect, entry 4: none -> 5",
+    ]
+    page = page_of(pairs)
+    assert page.incidents[1].label == "Cancelled" and "Maybe" not in PageContents(page.html()).words
+    assert page_of([CANCELLED, REPEATED_ADD[1]]).incidents[1].title.startswith("2 calls raised Maybe or Cancelled")
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        [CANCELLED[0]],
+        [CANCELLED[0], get(5000)],
+        [replace(CANCELLED[0], next_call=2), add(2100)],
+        [replace(CANCELLED[0], source=""), replace(add(4000), source="")],
+    ],
+    ids=["last call", "another line", "at the same time", "unknown lines"],
+)
+def test_otherwise_only_its_row_says_that_a_cancelled_write_took_effect(calls):
+    pairs = [(call, CANCELLED[1]) for call in calls]
+    page = page_of(pairs)
+    assert maybe_lines(*recorded(pairs)) == [] and len(page.incidents) == 1
+    assert table_of(page).rows[1].cells[3:] == ("raises Cancelled", "took effect, entry 4: none → 5")
+
+
+@pytest.mark.parametrize("key", [CONFIGURATION_KEY, "k" * 41])
+def test_a_change_has_its_key_unless_the_call_shows_it(key):
+    row = table_of(page_of([(add(1000, key, answer="2"), [changed(3, "1", "2", key)])])).rows[0]
+    assert row.cells[4] == f"entry 3: {key}: 1 → 2"
+    assert (("key", key) in row.details) == (key != CONFIGURATION_KEY)
+
+
+@pytest.mark.parametrize("pairs", [[], REPEATED_ADD])
+def test_the_page_says_that_it_lacks_the_calls_to_other_clusters(pairs):
+    card = page_of(pairs, elsewhere=2).incidents[0]
+    assert "This page lacks the test's 2 calls to other clusters." in card.text
+    assert list(dict(card.details)) == ["Last read of this cluster"] * bool(pairs)
 
 
 def test_the_page_says_what_it_lacks():
@@ -165,21 +215,24 @@ def test_no_call_is_cut_off_and_many_clients_share_a_heading():
 
 @pytest.mark.slow
 @pytest.mark.system
-def test_a_reader_gets_from_the_last_key_to_all_calls_and_to_their_code(tmp_path):
+def test_a_reader_gets_from_the_writes_to_all_calls_and_to_their_code(tmp_path):
     pairs = [(replace(call, keys=[EVIL]) if call.keys == ["n"] else call, its) for call, its in REPEATED_ADD]
-    earlier = [(add(n, EVIL), []) for n in range(100)]
+    earlier = [(get(0, "early", answer="5"), []), *((add(n, EVIL), []) for n in range(100))]
     (tmp_path / "page.html").write_text(page_of([*earlier, *pairs]).html(), encoding="utf-8")
     with chromium(tmp_path / "browser") as tab:
         tab.resize(1440, 900)
         tab.open(tmp_path / "page.html")
-        assert tab.text("#topic") == f"only {EVIL} ✕" and "add(other" not in tab.text("#panel-1")
+        assert tab.text("#topic") == "writes, errors, last read ✕"
+        assert "add(other" in tab.text("#panel-1") and not {"get(early)", "kill"} & set(tab.text("#panel-1").split())
         assert "1 call raised Maybe, and took effect add(n, 5) at jobs.py:17." in tab.text("aside")
         tab.value("new Promise(requestAnimationFrame)")
         for selector in "#panel-1 th", "tr.warn", "tr.bad", "#panel-1 > p":
             box = tab.value(f"document.querySelector({selector!r}).getBoundingClientRect().toJSON()")
             assert box["height"] and box["top"] >= 0 and box["bottom"] <= 900, selector
         tab.click("#topic")
-        assert "add(other" in tab.text("#panel-1")
+        assert {"get(early)", "kill"} <= set(tab.text("#panel-1").split())
+        tab.click(".card.warn")
+        assert tab.text("#topic") == f"only {EVIL} ✕" and "add(other" not in tab.text("#panel-1")
         tab.click("tr.warn")
         assert "entry 4 Group 1, term 2; 1 repeat of it changed nothing" in tab.text("#details")
         assert tab.text("#details pre") == f"> 17 kv.add({EVIL})"
