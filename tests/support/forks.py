@@ -12,10 +12,11 @@ Mark a test whose subject is the start, the command line or the process itself. 
 
 * It has modules that the program never imports. So it needs more memory, and a missing import or a wrong order of
   imports may go unnoticed. The runs of `tests.surface` really start each command once, and `pytest --real-starts`
-  starts everything so.
+  starts everything so. A forked pytest has the simulator, which a user's test of real peers never imports.
 * All forks have the same hash seed. To compare runs with different ones, set PYTHONHASHSEED, which makes the start
   real.
-* At `sys.exit`, it joins its threads and calls its `atexit` functions, but does not finalize the objects that remain.
+* At `sys.exit(0)`, it joins its threads and calls its `atexit` functions, but does not finalize the objects that
+  remain. With any other exit code, it ends as a new process does.
 * Its `cmdline` and `environ` in /proc are those of the preloaded process.
 """
 

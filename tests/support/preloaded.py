@@ -110,15 +110,15 @@ def run(request: ForkRequest) -> None:
         runpy.run_module(request.program, run_name="__main__", alter_sys=True)
 
 
-def end_without_teardown(code: int) -> None:
-    """End as Python does, but without clearing the modules, which would copy most pages that the forks share."""
+def end_without_teardown() -> None:
+    """Exit with 0 as Python does, but without clearing the modules, which would copy most of the shared pages."""
     threading._shutdown()
     atexit._run_exitfuncs()
     with suppress(OSError, ValueError, AttributeError):  # a stream is broken, closed or None
         sys.stdout.flush()
         sys.stderr.flush()
-        os._exit(code)
-    sys.exit(code)  # Python's own end deals with that stream
+        os._exit(0)
+    sys.exit(0)  # Python's own end deals with that stream
 
 
 def main() -> None:
@@ -157,8 +157,9 @@ def main() -> None:
     try:
         run(request)
     except SystemExit as end:
-        if isinstance(end.code, int):
-            end_without_teardown(end.code)
+        # A program that fails or is interrupted may leave a thread behind, and only the teardown trips over that.
+        if end.code == 0:
+            end_without_teardown()
         raise
 
 

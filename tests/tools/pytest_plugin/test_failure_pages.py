@@ -211,6 +211,7 @@ def test_real(shardkv_cluster):
 
 @pytest.mark.slow
 @pytest.mark.process
+@pytest.mark.real_starts  # a forked pytest has the simulator, which this page must do without
 def test_the_page_of_real_processes_has_no_secret(tmp_path):
     report = failure_reports(run(tmp_path, REAL))["test_real"]
     html = Path(page_line(report)).read_text()
