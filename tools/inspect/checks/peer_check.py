@@ -260,9 +260,10 @@ def _disk_behind_event_log_findings(disk: InspectedDisk, events: EventLogSummary
 
 
 def missing_event_log_findings(
-    disks: Iterable[InspectedDisk], event_logs: Mapping[Path, EventLogSummary | None]
+    disks: Sequence[InspectedDisk], event_logs: Mapping[Path, EventLogSummary | None]
 ) -> Iterator[Finding]:
-    """Report peers without a log of events: it was deleted, or the output of `shardkv serve` goes elsewhere."""
+    """Report peers without a log of events (it was deleted, or the output of `shardkv serve` goes elsewhere), and those
+    whose log has no start to compare the disk with."""
 
     def should_have_one(disk: InspectedDisk) -> bool:
         has_run = disk.facts is not None and disk.facts.boot > 0
@@ -270,6 +271,8 @@ def missing_event_log_findings(
 
     if bare := [disk for disk in disks if event_logs[disk.place] is None and should_have_one(disk)]:
         yield peer_findings.missing_event_logs(bare)
+    if files := [events.file for disk in disks if (events := event_logs[disk.place]) and events.lacks_start]:
+        yield peer_findings.event_logs_without_start(files)
 
 
 def stale_disk_start_findings(

@@ -214,6 +214,18 @@ def missing_event_logs(bare: Sequence[InspectedDisk]) -> Finding:
     return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, advice=advice)
 
 
+def event_logs_without_start(files: Sequence[Path]) -> Finding:
+    """Report logs of events that have no "recovered" event."""
+    peers = pluralize(len(files), "peer")
+    text = f"{peers} whose log of events has no start: an old copy of a disk may not show. Errors in it are reported"
+    evidence = tuple(f'{file} has no "recovered" event' for file in files)
+    advice = (
+        "If you have shortened such a file, put its beginning back. Otherwise the peer's next start adds the event, "
+        "provided that `shardkv serve` has --json."
+    )
+    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, evidence=evidence, advice=advice)
+
+
 def all_on_stale_disks(
     group: ReplicaGroup, starts: Sequence[tuple[InspectedDisk, EventLogSummary, StaleDiskStart]], *, in_doubt: bool
 ) -> Finding:

@@ -4,12 +4,13 @@ copies of its disk."""
 from __future__ import annotations
 
 import json
-import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
+from typing import TextIO
 
 from shardkv.places import log_file, parse_peer_name
 from shardkv.tools.common.failure import EXIT_USAGE
@@ -17,12 +18,18 @@ from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
 
-EVENT_LOG_TAIL_BYTES = 4 << 20
-"""How much of the end of an event log is read. The rest is ignored."""
+READ_BLOCK_CHARS = 1 << 18
+MAX_LINE_CHARS = 1 << 20
+"""A longer line may be read as several. No event is that long, but a file that is emptied under a writer which does not
+append begins with as many zero bytes as it had."""
 TRACEBACK_HEADER = "Traceback (most recent call last):"
 NONFATAL_TRACEBACK_PREFIXES = ("Exception ignored", "Exception in thread")
 """Python prints one of these before the traceback of an exception that does not end the process."""
 MAX_ERROR_TEXT_CHARS = 500
+_KEY_EVENT = re.compile(r'"event"\s*:\s*"(?:imported|recovered|leader|error|stopped|end)"')
+"""The events that `_summarize_events` tells apart. Any other event shows only that its process was alive."""
+_ESCAPED_LETTER = re.compile(r"\\u00[67]")
+"""JSON's other spelling of a letter, which `_KEY_EVENT` would miss."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +38,7 @@ class FatalExit:
 
     `time_ms` is the time of the error if `is_exact`, and otherwise that of the last event before the error. `ran` is
     true if the process had read its disk, so that the journal records this start. `launched_ms` is the time of the
-    process's first event, or 0 if that is not in the part of the log that was read.
+    process's first event, or 0 if that is not in the log.
     """
 
     time_ms: int
@@ -64,7 +71,7 @@ class EventLogSummary:
     `boot` (the number of starts) and `term` are what the peer found on its disk at its latest start, at `time_ms`.
     `term` is higher if the peer has been the leader since. `deaths` are the fatal errors, oldest first, and `dead` is
     true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable`
-    says why the file could not be read.
+    says why the file could not be read. `lacks_start` is true if it was read, and has no "recovered" event.
     """
 
     file: Path
@@ -75,19 +82,19 @@ class EventLogSummary:
     dead: bool = False
     stale_starts: tuple[StaleDiskStart, ...] = ()
     unreadable: str = ""
+    lacks_start: bool = False
 
 
 def read_event_log(directory: Path) -> EventLogSummary | None:
-    """Read the event log of the peer whose data is in `directory`. Return None if the cluster's directory has no event
-    log for that peer."""
+    """Read the whole event log of the peer whose data is in `directory`. Return None if the cluster's directory has no
+    event log for that peer."""
     directory = canonical_peer_path(directory)
     if parse_peer_name(directory.name) is None:
         return None
     file = log_file(directory.parent, directory.name)
     try:
-        with file.open("rb") as stream:
-            stream.seek(max(0, stream.seek(0, os.SEEK_END) - EVENT_LOG_TAIL_BYTES))
-            return _summarize_events(file, stream.read().decode(errors="replace").splitlines())
+        with file.open(encoding="utf-8", errors="replace") as stream:
+            return _summarize_events(file, _lines_that_matter(stream))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
@@ -123,28 +130,51 @@ def _stale_starts_on_disk(stale_starts: Iterable[StaleDiskStart], first_ms: int 
             yield replace(one, ahead=False)
 
 
-def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
+def _lines_that_matter(stream: TextIO) -> Iterator[str]:
+    """Yield the lines of an event log, without most of those that cannot change its summary."""
+    while block := stream.read(READ_BLOCK_CHARS) + stream.readline(MAX_LINE_CHARS):
+        marks = chain(_KEY_EVENT.finditer(block), _ESCAPED_LETTER.finditer(block))
+        line_starts = sorted({0, *(block.rfind("\n", 0, mark.start()) + 1 for mark in marks)})
+        for start, end in pairwise([*line_starts, len(block)]):
+            first, newline, rest = block[start:end].partition("\n")
+            yield from (first + newline).splitlines()
+            yield from _from_last_dated_event(rest.splitlines())
+
+
+def _from_last_dated_event(lines: list[str]) -> list[str]:
+    """Return the end of `lines` that stands for them all. None of them may be a `_KEY_EVENT`.
+
+    The last event with a time dates the run, and shows that its process has survived each traceback before it.
+    """
+    for at in reversed(range(len(lines))):
+        if (event := _parse_event(lines[at])) and _int_field(event, "time"):
+            return lines[at:]
+    return lines
+
+
+def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
     """Build the summary from the `lines` of an event log. Each process logs "imported" first, and "recovered" when it
     has read its disk."""
     boot = term = began_ms = time_ms = alive_ms = launched_ms = 0
     dead = running = False
+    lacks_start = True
     last_entry: list[int] = []
     deaths: list[FatalExit] = []
     stale_starts: list[StaleDiskStart] = []
-    plain_lines: list[str] = []  # since the last event
-    for line in [*lines, '{"event": "end"}']:  # the added event reveals a traceback at the end of the file
+    tracebacks = _Tracebacks()  # since the last event
+    for line in chain(lines, ['{"event": "end"}']):  # the added event reveals a traceback at the end of the file
         event = _parse_event(line)
         if event is None:
-            plain_lines.append(line)
+            tracebacks.add(line)
             continue
         kind = event["event"]
 
         # A traceback was fatal only if its process reported nothing after it. An "error" before it is the same death.
         process_ended = kind in ("imported", "end")
-        if process_ended and not dead and _has_fatal_traceback(plain_lines):
-            deaths.append(FatalExit(time_ms, _exception_text(plain_lines), running, launched_ms, is_exact=False))
+        if process_ended and not dead and tracebacks.any_fatal:
+            deaths.append(FatalExit(time_ms, tracebacks.last_error(), running, launched_ms, is_exact=False))
             dead = True
-        plain_lines = []
+        tracebacks = _Tracebacks()
 
         # The added event has no time, and a damaged line may have none.
         time_ms = _int_field(event, "time") or time_ms
@@ -162,6 +192,7 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
             term = _int_field(event, "term")
             began_ms = time_ms
             running = True
+            lacks_start = False
         elif kind == "leader":
             # A peer stores its term before it leads, so its next start must find at least this one.
             term = _int_field(event, "term")
@@ -180,20 +211,43 @@ def _summarize_events(file: Path, lines: list[str]) -> EventLogSummary:
         # The added event does not show that the peer is alive.
         if kind != "end":
             dead = kind == "error"
-    return EventLogSummary(file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts))
+    return EventLogSummary(
+        file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts), lacks_start=lacks_start
+    )
 
 
-def _has_fatal_traceback(lines: Sequence[str]) -> bool:
-    """Return whether `lines` contain a traceback that ended the process, that is, one not introduced by a prefix in
-    `NONFATAL_TRACEBACK_PREFIXES`."""
-    is_survived = False
-    for before, line in pairwise(["", *lines]):
-        # After an empty line comes a chained exception, which shares the fate of the one before.
-        if TRACEBACK_HEADER in line and not line.lstrip().startswith("|"):  # that is a member of an exception group
-            is_survived = before.startswith(NONFATAL_TRACEBACK_PREFIXES) or (is_survived and not before.strip())
-            if not is_survived:
-                return True
-    return False
+class _Tracebacks:
+    """The tracebacks in a stretch of plain text. The text is not kept: without `--json`, it is all that a peer prints.
+
+    `any_fatal` is true if one of them was not introduced by a prefix in `NONFATAL_TRACEBACK_PREFIXES`.
+    """
+
+    def __init__(self) -> None:
+        self.any_fatal = self._is_survived = self._awaits_message = False
+        self._before = ""
+        self._last_traceback: list[str] = []
+
+    def add(self, line: str) -> None:
+        """Take the next line of the text."""
+        before, self._before = self._before, line
+        if TRACEBACK_HEADER in line:
+            self._last_traceback, self._awaits_message = [line], True
+            if not line.lstrip().startswith("|"):  # that is a member of an exception group
+                # After an empty line comes a chained exception, which shares the fate of the one before.
+                is_chained_to_survived = self._is_survived and not before.strip()
+                self._is_survived = before.startswith(NONFATAL_TRACEBACK_PREFIXES) or is_chained_to_survived
+                self.any_fatal |= not self._is_survived
+        elif self._awaits_message:
+            self._last_traceback.append(line)
+            self._awaits_message = line[:1] in ("", " ", "|")
+        elif self._last_traceback and '  File "' in line:  # tidy: Python's words
+            self._last_traceback.append(line)
+
+    def last_error(self) -> str:
+        """Return the last exception and its source location, as one line."""
+        from shardkv.tools.cluster.processes import last_error  # which imports Trio
+
+        return _truncate_to_printable_line(last_error("\n".join(self._last_traceback)))
 
 
 def _stale_disk_evidence(start: Row, boot: int, term: int) -> str:
@@ -209,8 +263,9 @@ def _stale_disk_evidence(start: Row, boot: int, term: int) -> str:
 
 
 def _parse_event(line: str) -> Row | None:
-    # The file also has plain text. `json` raises RecursionError for deeply nested brackets.
-    with suppress(ValueError, RecursionError):
+    if not line.lstrip().startswith("{"):  # plain text, which `json` takes much longer to reject
+        return None
+    with suppress(ValueError, RecursionError):  # the second is for deeply nested brackets
         found = json.loads(line)
         if isinstance(found, dict) and "event" in found:
             return found
@@ -223,12 +278,6 @@ def _int_field(event: Row, key: str) -> int:
 
 def _int_list_field(event: Row, key: str) -> list[int]:
     return [one for one in value if type(one) is int] if isinstance(value := event.get(key), list) else []
-
-
-def _exception_text(lines: list[str]) -> str:
-    from shardkv.tools.cluster.processes import last_error  # which imports Trio
-
-    return _truncate_to_printable_line(last_error("\n".join(lines)))
 
 
 def _truncate_to_printable_line(text: str) -> str:

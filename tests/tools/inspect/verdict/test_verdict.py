@@ -25,6 +25,7 @@ from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire.protocol import Put
 from tests.support.disks import LOG, fault_findings, set_hard_state, start_event, write_event_log, write_peers
 from tests.tools.inspect.helpers import browser_data, run
+from tests.tools.inspect.incident_disks import write_group
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.page_contents import PageContents
 
@@ -318,6 +319,23 @@ def test_a_machine_of_a_larger_cluster_has_lost_nobody(cluster: Path) -> None:
     assert code == 3 and "not compared: server-1-0 and server-1-1" in out and "Fine" not in out
     assert run("verify", cluster)[0] == run(cluster / "server-1-2")[0] == 0
     assert judge([cluster / "server-1-2"]).result == "partial"
+
+
+@pytest.mark.parametrize("has_died", [False, True])
+def test_a_log_of_events_without_a_start_gets_a_note_and_its_errors_are_reported(
+    tmp_path: Path, has_died: bool
+) -> None:
+    write_group(tmp_path, [(10, Put(b"key", b"value"))], [()] * 3)
+    write_event_log(tmp_path, "server-1-0", start_event(0, 1))
+    assert run(tmp_path)[1].startswith("Fine: everything was seen")
+    write_event_log(tmp_path, "server-1-0")
+    write_event_log(tmp_path, "server-1-1", {"event": "error" if has_died else "trouble", "text": "no space"})
+    (note,) = (found for found in judge([tmp_path]).findings if found.kind == "no-log")
+    assert note.severity == "note" and note.text.startswith("2 peers whose log of events has no start")
+    assert len(note.evidence) == 2 and "server-1-1.jsonl" in note.evidence[1]
+    code, out, _ = run(tmp_path)
+    assert code == has_died and ("it ended with an error: no space" in out) == has_died
+    assert out.startswith("1 fault." if has_died else "Fine: the disks that were read show no loss.")
 
 
 @pytest.mark.process
