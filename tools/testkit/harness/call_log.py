@@ -227,9 +227,9 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
     name = _LOCK_METHOD_NAMES.get(method.__name__, method.__name__)
 
     @wraps(method)
-    async def awaited(self: Any, /, *arguments: Any, **options: Any) -> Any:
+    async def awaited(self: Any, line: SourceLine | None, /, *arguments: Any, **options: Any) -> Any:
         __tracebackhide__ = True
-        if (call := _begin_call(self, name, is_read, arguments, options)) is None:
+        if (call := _begin_call(self, line, name, is_read, arguments, options)) is None:
             return await method(self, *arguments, **options)
         # It is never reset, because an abandoned call ends in whichever task collects it.
         WRITE_OBSERVER.set(call)
@@ -247,13 +247,14 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
     def called(self: Any, /, *arguments: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         method(self, *arguments, **options).close()  # runs nothing, but wrong arguments fail here and not at `await`
-        return awaited(self, *arguments, **options)
+        # Now, because the task that `nursery.start_soon` makes of the call has no frame of the user's.
+        return awaited(self, _calling_line(self), *arguments, **options)
 
     @wraps(method)
     def iterated(self: Any, /, *arguments: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         iterator = method(self, *arguments, **options)
-        if (call := _begin_call(self, name, is_read, arguments, options)) is not None:
+        if (call := _begin_call(self, _calling_line(self), name, is_read, arguments, options)) is not None:
             call.end(Items("[", [], " ..."))
             iterator._recorded_call = call
         return iterator
@@ -299,22 +300,32 @@ def _recording_rows(method: FunctionType) -> Callable[..., Any]:
     return next_row
 
 
+def _recorder_of(owner: Any) -> _Recorder | None:
+    """Return the recorder of a client or of its lock, or None if its calls are not recorded."""
+    client = owner._caller if isinstance(owner, Lock) else owner
+    recorder: _Recorder | None = vars(client).get("_recorder")
+    return recorder if recorder is not None and recorder.client_id == id(client) else None
+
+
+def _calling_line(owner: Any) -> SourceLine | None:
+    return calling_test_line() if _recorder_of(owner) else None  # a workload makes too many calls to search for each
+
+
 def _begin_call(
-    owner: Any, method: str, is_read: bool, arguments: tuple[Any, ...], options: dict[str, Any]
+    owner: Any, line: SourceLine | None, method: str, is_read: bool, arguments: tuple[Any, ...], options: dict[str, Any]
 ) -> _Call | None:
     """Record that a call of a client or of its lock begins. Return None if it is not to be recorded."""
+    if (recorder := _recorder_of(owner)) is None:
+        return None
     client = owner
     if isinstance(owner, Lock):
         client, arguments, options = owner._caller, (owner._key,), {}
-    recorder = vars(client).get("_recorder")
-    if recorder is None or recorder.client_id != id(client):
-        return None
     if isinstance(outer := WRITE_OBSERVER.get(), _Call) and outer.end_ms is None:  # as `add` calls `txn`
         return None
     copies = Items("", [bounded_copy(argument) for argument in arguments[:MAX_KEPT_ITEMS]], size=len(arguments))
     named = {name: bounded_copy(value) for name, value in options.items()}
     router = None if isinstance(client, ControllerClient) else client._router
-    call = _Call(recorder, router, method, is_read, calling_test_line(), copies, named, wall_time_ms())
+    call = _Call(recorder, router, method, is_read, line, copies, named, wall_time_ms())
     recorder.log._calls.append(call)
     recorder.log.count += 1
     return call

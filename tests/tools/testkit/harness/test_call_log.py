@@ -164,6 +164,16 @@ def test_a_call_that_outlives_its_client_keeps_its_write(play):
     assert [call.writes[0].number for call in play(test).calls] == [1, 2]
 
 
+def test_a_call_that_is_a_task_of_its_own_has_the_line_that_started_it(play):
+    async def test(cluster, kv):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kv.add, "n")
+
+    recorded = play(test)
+    (call,) = recorded.calls
+    assert re.search(r"> +\d+ +nursery.start_soon\(kv.add", recorded.excerpts[call.source])
+
+
 def test_only_the_newest_calls_are_kept(play, monkeypatch):
     async def test(cluster, kv):
         for number in range(5):
