@@ -34,6 +34,8 @@ from shardkv.tools.inspect.undo.plan import KeyUndo, KeyUndoOutcome, UndoPlan, U
 
 MAX_KEYS_NAMED_PER_REASON = 100
 """The maximum number of skipped keys that the text output names for each reason."""
+MAX_SOURCE_RUNS_NAMED = 10
+"""The maximum number of runs that are named as having written the saved values. They are those that wrote the most."""
 
 _SKIP_REASON_TEXTS: dict[KeyUndoOutcome, str] = {
     "changed": "changed since by another write. If that is part of the accident, add the name of its run",
@@ -122,6 +124,8 @@ def undo(
         if as_json:
             for row in _json_rows(found):
                 print_json(row)
+            for line in _source_lines(found):
+                click.echo(escape_unprintable(line), err=True)
         else:
             click.echo("\n".join(map(escape_unprintable, _report_lines(found, request, output, in_hex))))
         if found.other_parts:  # they may be good writes, so they are neither a gap nor a limit
@@ -202,14 +206,28 @@ def _report_lines(found: UndoPlan, request: UndoRequest, file: Path | None, in_h
     yield from _skipped_key_lines(found, in_hex, request.until_ms)
     yield from (f"-- not known: {limit}" for limit in found.limits)
     yield from (f"-- MAY BE INCOMPLETE: {gap}" for gap in found.gaps)
-    if own := sum(key.is_own for key in found.outcomes()):
-        yield f"-- CHECK --since: these runs themselves wrote {pluralize(own, 'old value')} earlier, which may be bad too"
+    yield from _source_lines(found)
     saved = pluralize(found.counts["saved"], "key")
     yield f"-- saved {saved} in {file}" if file else f"-- {saved} can be restored: add --output FILE to save them"
     where = ", except for the gaps above," if found.gaps else ""
     yield f"-- later writes{where} were seen until {format_time(found.seen_until_ms)} UTC; the load overwrites newer ones"
     if file and found.counts["saved"]:
         yield f"-- next: `{command('shardkv load', file)}`, with your cluster's --dir or --connect; --dry-run previews it"
+
+
+def _source_lines(found: UndoPlan) -> Iterator[str]:
+    """Yield lines that say which runs wrote the saved values. The disks cannot tell whether those values are good."""
+    if own := found.own_values:
+        yield f"-- CHECK --since: these runs themselves wrote {pluralize(own, 'old value')} earlier, which may be bad too"
+    if found.sources:
+        values = pluralize(found.sources.total(), "old value")
+        yield f"-- other runs wrote {values}. If one of them is part of the accident, add its name"
+    ranked = sorted(found.sources.items(), key=lambda item: (item[1], item[0].first_ms), reverse=True)
+    for run, count in ranked[:MAX_SOURCE_RUNS_NAMED]:
+        yield f"    {count} by {run.by} in {RunName.of(run)}, from {format_time(run.first_ms)}"
+    if rest := ranked[MAX_SOURCE_RUNS_NAMED:]:
+        count = sum(count for _, count in rest)
+        yield f"    and {count} in {pluralize(len(rest), 'more run')}, which `shardkv inspect history DIR` lists"
 
 
 def _skipped_key_lines(found: UndoPlan, in_hex: bool, until_ms: float) -> Iterator[str]:
@@ -229,6 +247,8 @@ def _skipped_key_lines(found: UndoPlan, in_hex: bool, until_ms: float) -> Iterat
         yield from (
             f"    {count} of those in {name}" for name, count in unnamed[outcome].most_common(MAX_KEYS_NAMED_PER_REASON)
         )
+        if (more := len(unnamed[outcome]) - MAX_KEYS_NAMED_PER_REASON) > 0:
+            yield f"    the rest of those in {pluralize(more, 'more run')}"
 
 
 def _skipped_key_line(key: KeyUndo, in_hex: bool, found: UndoPlan, until_ms: float) -> str:

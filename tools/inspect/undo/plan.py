@@ -57,16 +57,16 @@ class UndoRequest(NamedTuple):
 class KeyUndo(NamedTuple):
     """The undo's decision about one key. If the `outcome` is "saved", `old` is the row to restore.
 
-    If it is "changed" or "overwritten", `other` is the last write to the key that is not being undone. `is_own` means
-    that the named runs themselves wrote the old row, by a write that is not being undone, such as one before
-    `since_ms`.
+    If it is "changed" or "overwritten", `other` is the last write to the key that is not being undone. `source` is the
+    run that wrote the old row, if the disks show it. That can be a named run, by a write that is not being undone, such
+    as one before `since_ms`.
     """
 
     key: bytes
     outcome: KeyUndoOutcome
     old: StoredRow | None = None
     other: KeyWrite | None = None
-    is_own: bool = False
+    source: WriteRun | None = None
 
 
 class _PrefixFilter:
@@ -124,7 +124,8 @@ class UndoPlan:
     `gaps` say why some writes of the runs may be missing from the plan, and `limits` say what else is unknown. Other
     clients' writes were seen up to `seen_until_ms`. `requests` counts the write requests that are chosen for the undo.
     `other_parts` are runs that may belong to the same accident (see `related_runs`), and `names_of_parts` are their
-    names.
+    names. `own_values` counts the saved values that the named runs wrote themselves, and `sources` those of each other
+    run.
     """
 
     def __init__(
@@ -138,6 +139,7 @@ class UndoPlan:
         self._request, self._writes, self._listing = request, writes, listing
         self._ends = ends
         self._start_ms = max(request.since_ms, min(name.first_ms for name in request.names))
+        self._all_configs = disks.configurations
         self._configs = _configs_in_force_since(disks.configurations, self._start_ms)
         self._doubts = disks.write_doubts()
         self._forked = {doubt.gid for doubt in self._doubts if doubt.kind in ("fork", "diverged")}
@@ -154,7 +156,12 @@ class UndoPlan:
         self.requests = writes.requests.total()
         self._refuse_strays()
         self.gaps = list(self._gaps_of_groups())
-        self.counts = Counter(key.outcome for key in self.outcomes())
+        self.counts, self.sources = Counter[KeyUndoOutcome](), Counter[WriteRun]()
+        for key in self.outcomes():
+            self.counts[key.outcome] += 1
+            if key.source:
+                self.sources[key.source] += 1
+        self.own_values = sum(self.sources.pop(run, 0) for run in self._named)
         gaps_of_runs = list(self._gaps_of_runs())
         self.limits = [*listing.limits, *self._limits_of_keys(disks, lacks_past=bool(self.gaps or gaps_of_runs))]
         self._refuse_if_useless()
@@ -258,7 +265,18 @@ class UndoPlan:
         old = self._writes.old_row(first.old)
         if 0 < old.expires_ms <= self._request.now_ms:
             return KeyUndo(key, "expired")
-        return KeyUndo(key, "saved", old, is_own=start > 0 and writes[start - 1].run in self._named)
+        is_source_known = start > 0 and self._has_no_gap_between(writes[start - 1], first)
+        return KeyUndo(key, "saved", old, source=writes[start - 1].run if is_source_known else None)
+
+    def _has_no_gap_between(self, earlier: KeyWrite, later: KeyWrite) -> bool:
+        """Return whether the disks show every write to a key between these two. Its shard may have moved to a group
+        that no longer keeps those."""
+        owners = {later.gid}
+        if earlier.arrived < later.arrived:
+            between = (config for config in self._all_configs if earlier.arrived < config.num < later.arrived)
+            owners.update(config.shards[later.shard] for config in between)
+        known_after = (self._writes.known_after_ms.get(gid) for gid in owners - {0})
+        return all(after_ms is not None and after_ms <= earlier.time_ms for after_ms in known_after)
 
     def _covers_first_write(self, gid: int) -> bool:
         """Return whether group `gid` is not forked, and its known history starts before the first write that is to be

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -28,7 +29,7 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.network import RELIABLE, UNRELIABLE
 from shardkv.tools.testkit.sim_cluster.world import START_WALL_TIME_MS
 from tests.support.campaigns import CAMPAIGN
-from tests.tools.inspect.helpers import run
+from tests.tools.inspect.helpers import read_in_process, run
 from tests.tools.inspect.undo.undo_helpers import FILE, PATIENT, Tokens, names, show_life, undo_output, undone
 from tests.tools.inspect.write_scenarios import listed_runs, run_write_scenario, text, write_fork_side
 
@@ -176,6 +177,46 @@ def test_the_first_run_alone_names_the_later_ones_even_beyond_the_named_keys(acc
     _, load, again, _, delete, _ = names(accident)
     report = undo_output(accident, load)
     assert "0 keys can be restored" in report and again in report and f"9 of those in {delete}" in report
+
+
+def test_a_report_says_that_it_has_cut_the_list_of_later_runs(accident, monkeypatch) -> None:
+    monkeypatch.setattr(undo_commands, "MAX_KEYS_NAMED_PER_REASON", 1)
+    assert "the rest of those in 1 more run" in undo_output(accident, names(accident)[1])
+
+
+def test_an_undo_names_the_runs_that_wrote_the_saved_values(accident, monkeypatch) -> None:
+    good, load, again, _, delete, _ = names(accident)
+    report = undo_output(accident, again, delete)
+    assert "-- other runs wrote 24 old values" in report
+    assert re.findall(r"\n    (\d+) by .* in (\S+), from", report) == [("16", load), ("8", good)]
+    with read_in_process():
+        _, out, said = run("undo", accident, again, delete, "--json")
+    assert load in said and load not in out
+    assert "other runs wrote" not in undo_output(accident, good)
+    monkeypatch.setattr(undo_commands, "MAX_SOURCE_RUNS_NAMED", 1)
+    assert "and 8 in 1 more run" in undo_output(accident, again, delete)
+
+
+def test_no_run_is_named_as_the_source_across_writes_that_are_gone(tmp_path) -> None:
+    key = next(key for key in KEYS if shard_of(key.encode(), 4) == 0)
+
+    async def story(world, cluster) -> None:
+        await cluster.client().put(key, b"first")
+        await cluster.controller_client().move(0, 2, **PATIENT)
+        await cluster.client().put(key, b"second")
+        await cluster.snapshot(2)
+        await trio.sleep(20)
+        await show_life(cluster)
+        await trio.sleep(20)
+        await cluster.client().delete(key)
+        await show_life(cluster)
+
+    folder = run_write_scenario(tmp_path / "disks", story)
+    first, second, delete = names(folder)
+    assert second in undo_output(folder, delete)
+    shutil.rmtree(folder / "server-2-0/past")
+    assert names(folder) == [first, delete] and undone(folder, delete).values == {key: b"second"}
+    assert first not in undo_output(folder, delete)
 
 
 def test_an_empty_undo_replaces_no_earlier_file(accident) -> None:
