@@ -48,6 +48,7 @@ _KEY_MISMATCH_REASONS = (
 )  # the last: of another algorithm
 _SNI_TOKEN_ID_PATTERN = re.compile(rb"([0-9a-f]{16})\.shardkv")
 _UNKNOWN_ISSUER_CODES = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
+_NOT_YET_VALID_CODE, _EXPIRED_CODE = 9, 10
 
 
 class WrongCertificate(ConnectionError):
@@ -90,7 +91,8 @@ class TlsStream(trio.abc.AsyncResource):
             except ssl.SSLWantReadError:
                 pass
             except ssl.SSLCertVerificationError as error:
-                raise WrongCertificate(f"its certificate is not accepted: {_rejection_reason(error)}") from error
+                reason = _rejection_reason(error, self._tls.context)
+                raise WrongCertificate(f"its certificate is not accepted: {reason}") from error
             except ssl.SSLError as error:
                 raise ConnectionError(f"no TLS: {error.reason or error}") from error
             if reply := self._outgoing.read():
@@ -241,7 +243,7 @@ class Certificate:
             if self.problem or served.expires_s <= time.time():
                 _certificate_from_trial_handshake(caller, served.context)
         except ssl.SSLError as error:
-            return f"its certificate is not accepted: {_rejection_reason(error)}"
+            return f"its certificate is not accepted: {_rejection_reason(error, caller)}"
         return ""
 
     def status(self) -> dict[str, Any]:
@@ -265,7 +267,7 @@ def _load_certificate(cert: Path, key: Path | None, ca: Path | None) -> _LoadedC
         own = _certificate_from_trial_handshake(caller, context)
     except ssl.SSLError as error:
         raise ValueError(
-            f"{cert} is not accepted: {_rejection_reason(error)}{_skipped_pem_block_hint(cert, ca)}"
+            f"{cert} is not accepted: {_rejection_reason(error, caller)}{_skipped_pem_block_hint(cert, ca)}"
         ) from error
     ends = [(_expiry_unix_s(one), cert.name) for one in (own, *chain.get_ca_certs(binary_form=True))]
     if ca is not None:
@@ -299,15 +301,21 @@ def _skipped_pem_block_hint(*paths: Path | None) -> str:
     return ""
 
 
-def _rejection_reason(error: ssl.SSLError) -> str:
-    """Say why a certificate is not accepted."""
+def _rejection_reason(error: ssl.SSLError, caller: ssl.SSLContext) -> str:
+    """Say why `caller` does not accept a certificate."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return str(error.reason or error)
-    return (
-        "it is not signed by the authority (`ca`)"
-        if error.verify_code in _UNKNOWN_ISSUER_CODES
-        else error.verify_message
-    )
+    if error.verify_code in _UNKNOWN_ISSUER_CODES:
+        return "it is not signed by the authority (`ca`)"
+    if error.verify_code not in (_NOT_YET_VALID_CODE, _EXPIRED_CODE):
+        return error.verify_message
+    # OpenSSL has the same words for every certificate of the chain, and `ssl` does not say which one it means.
+    reason = f"{error.verify_message} (its own or an authority's)"
+    with suppress(ValueError):  # a date that cannot be read
+        ends_s = map(_expiry_unix_s, caller.get_ca_certs(binary_form=True))
+        if error.verify_code == _EXPIRED_CODE and (past_s := [end_s for end_s in ends_s if end_s <= time.time()]):
+            reason += f"; an authority in `ca` expired on {datetime.fromtimestamp(max(past_s), UTC):%Y-%m-%d}"
+    return reason
 
 
 def _read_and_check_pem(path: Path) -> str:

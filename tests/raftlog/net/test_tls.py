@@ -261,6 +261,31 @@ async def test_a_new_certificate_is_taken_without_a_restart_and_a_bad_one_is_not
 
 
 @pytest.mark.medium
+async def test_an_expired_authority_is_named_to_the_peer_and_to_its_callers(tmp_path: Path) -> None:
+    cert, key, ca = authority(tmp_path)
+    valid = x509.load_pem_x509_certificate(ca.read_bytes())
+    dates = datetime(2000, 1, 1), datetime(2002, 3, 4)
+    old = x509.CertificateBuilder(valid.issuer, valid.subject, valid.public_key(), 1, *dates, list(valid.extensions))
+    ca_key = serialization.load_pem_private_key((tmp_path / "ca.key").read_bytes(), None)
+    (expired := tmp_path / "old.crt").write_bytes(
+        old.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    )
+    why = "is not accepted: certificate has expired .*; an authority in `ca` expired on 2002-03-04"
+    with pytest.raises(ValueError, match=why):
+        Certificate(cert, key, expired)
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            address = await nursery.start(server(Certificate(cert, key)).serve, ("127.0.0.1", 0))
+            async with TcpRpcClient(CLUSTER, token=replace(SECRET, ca=expired)) as rpc:
+                with pytest.raises(Untrusted, match=why):
+                    await rpc.call(f"{address[0]}:{address[1]}", 1, [], timeout_s=30)
+            nursery.cancel_scope.cancel()
+    signed(tmp_path, "server", datetime(2002, 1, 1))
+    with pytest.raises(ValueError, match=r"certificate has expired \(its own or an authority's\)$"):
+        Certificate(cert, key, ca)
+
+
+@pytest.mark.medium
 async def test_a_caller_with_an_authority_refuses_other_servers_that_know_its_token(tmp_path: Path) -> None:
     """For example somebody who has a copy of the controllers' disk. Without an authority, only the token counts."""
     cert, key, ca = authority(tmp_path / "ours")
