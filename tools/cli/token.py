@@ -18,6 +18,7 @@ from shardkv.tools.cli.common import (
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, others_may_read_output
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, fail, warn
+from shardkv.tools.common.words import join_words
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
@@ -62,17 +63,23 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     known = resolve_addresses_and_token(folder, connect)
     made = new_token(None if known.token is None else known.token.encrypt)
 
-    async def work(cluster: RunningCluster) -> None:
+    async def work(cluster: RunningCluster) -> list[str]:
         await cluster.controllers.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLER_TIMEOUT_S)
-        await wait_until_token_accepted(made, [row["address"] for row in running_peer_rows(await cluster.peers())])
+        peers = {row["address"]: row["name"] for row in running_peer_rows(await cluster.peers())}
+        return [peers[address] for address in await wait_until_token_accepted(made, peers)]
 
-    run_with_cluster(known, work)
+    rejecting = run_with_cluster(known, work)
     try:
         print_json({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
     except OutputLost as error:
         fail(
             f"the token {name} was made, but {error}: revoke it with `shardkv token remove`, and add it again",
             EXIT_OUTCOME_UNKNOWN,
+        )
+    if rejecting:
+        warn(
+            f"the token is not yet accepted by {join_words(rejecting)}. "
+            "A peer learns of new tokens from the controllers: check that it can reach them"
         )
     if others_may_read_output():
         warn("other users may read the file that now has the token: run `chmod 600` on it")

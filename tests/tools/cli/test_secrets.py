@@ -17,6 +17,7 @@ import trio.testing
 import shardkv
 from shardkv.client.api import _resolve_cluster, make_client, make_group_client
 from shardkv.client.group_caller import GroupCaller
+from shardkv.ctrler.api import ControllerClient
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Denied, Untrusted, was_turned_away
@@ -25,6 +26,7 @@ from shardkv.redis.protocol import encode
 from shardkv.tools.cli.top import Sample, build_frame, render_frame
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, generate_certificate_files, need_manifest
 from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
+from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.copies.export import BadFile, ExportReader
 from shardkv.user_files import without_secrets
@@ -266,3 +268,23 @@ def test_a_wrong_authority_and_a_weak_token_are_told_as_refusals(tmp_path, monke
         monkeypatch.delenv("SHARDKV_CA")
         told = run_command("inspect", "info", at, token=f"tls:{TOKEN.text}").stderr
         assert "refused: this cluster does not know the token" in told and "answer" not in told
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_token_add_warns_of_a_peer_that_still_rejects_the_token(tmp_path, monkeypatch):
+    def add(name):
+        return run_command("token", "add", name, "--dir", tmp_path / "data", "--deadline", "60")
+
+    with running_controller(tmp_path / "data"):
+        assert add("accepted").stderr == ""
+        # The peer then hears of another token than the one that is tried.
+        grant = ControllerClient.grant
+        monkeypatch.setattr(
+            ControllerClient, "grant", lambda self, name, _, role, **options: grant(self, name, TOKEN, role, **options)
+        )
+        monkeypatch.setattr(peer_calls, "TOKEN_PROPAGATION_TIMEOUT_S", 0)
+        monkeypatch.setattr(peer_calls, "STATUS_TIMEOUT_S", 60)
+        done = add("rejected")
+    assert done.exit_code == 0 and done.stdout == f"{Token.parse(done.stdout).text}\n"
+    assert "not yet accepted by server-0-0" in done.stderr

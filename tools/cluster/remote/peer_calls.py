@@ -155,14 +155,18 @@ async def _fetch_status(rpc: RpcClient, address: str, timeout_s: float, *, held:
     return decode_status(await _ask(rpc, address, Method.PEER_STATUS, timeout_s, *[True] * held))
 
 
-async def wait_until_token_accepted(token: Token, addresses: Iterable[str]) -> None:
-    """Wait, at most `TOKEN_PROPAGATION_TIMEOUT_S`, until the peers at `addresses` accept the new `token`. Peers that do
-    not answer are skipped."""
-    with trio.move_on_after(TOKEN_PROPAGATION_TIMEOUT_S):
-        async with open_rpc_client(b"", token) as rpc:
-            for address in addresses:
-                while await _is_denied(rpc, address):
+async def wait_until_token_accepted(token: Token, addresses: Iterable[str]) -> list[str]:
+    """Wait, at most `TOKEN_PROPAGATION_TIMEOUT_S`, until the peers at `addresses` accept the new `token`. Return the
+    addresses of those that then still reject it. Peers that do not answer are skipped."""
+    waiting = list(addresses)
+    async with open_rpc_client(b"", token) as rpc:
+        with trio.move_on_after(TOKEN_PROPAGATION_TIMEOUT_S):
+            while waiting:
+                while await _is_denied(rpc, waiting[0]):
                     await trio.sleep(0.1)
+                del waiting[0]
+        # One peer may have used up the time, so that the others were never asked.
+        return [address for address in waiting if await _is_denied(rpc, address)]
 
 
 async def _is_denied(rpc: RpcClient, address: str) -> bool:
