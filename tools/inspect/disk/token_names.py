@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from shardkv.peer.tokens import TOKEN_LIST_FILE, checked_grants
+from shardkv.peer.tokens import TOKEN_LIST_FILE, Grant, checked_grants
 from shardkv.raftlog import authors
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.net.access import token_id
@@ -41,17 +41,20 @@ def author_display_name(token: bytes | None, directory: Path, earlier: Mapping[s
     return format_token_author(token.hex(), name)
 
 
+@lru_cache(maxsize=4)  # a list is shown in its entry, as the value after that, and as the value before the next one
 def mask_token_verifiers(value: bytes) -> bytes:
     """Return the controllers' record `value` in a form that is safe to display.
 
     In a list of tokens, each verifier is replaced by a text of the same length with the token's id, because anyone who
     has a verifier can impersonate a server.
     """
-    from shardkv.ctrler.config_store import unpack_grants  # which loads Trio
+    from shardkv.ctrler.config_store import pack_grants, unpack_grants  # which loads Trio
 
     with suppress(CodecError):
-        for grant in unpack_grants(value):
-            value = value.replace(grant.verifier, f"hidden, its id: {token_id(grant.verifier).hex()}".encode())
+        return pack_grants(
+            Grant(name, f"hidden, its id: {token_id(verifier).hex()}".encode(), role, made_ms)
+            for name, verifier, role, made_ms in unpack_grants(value)
+        )
     return value
 
 

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.ctrler.config_store import pack_grants
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.net.access import Role, Token, token_id
@@ -15,7 +16,7 @@ from shardkv.raftlog.types import EntryKind
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.disk.peer_directory import open_log
-from shardkv.tools.inspect.disk.token_names import author_display_name
+from shardkv.tools.inspect.disk.token_names import author_display_name, mask_token_verifiers
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.releases.stored import call
@@ -101,3 +102,12 @@ def test_a_withdrawn_token_is_named_by_an_earlier_list_or_by_its_id(tmp_path):
     assert author_display_name(token, tmp_path) == f"a token with the id {token.hex()}"
     assert author_display_name(token, tmp_path, {token.hex(): grant.name}) == "token shop"
     assert author_display_name(None, tmp_path, {token.hex(): grant.name}) == "unknown"
+
+
+def test_masking_a_list_of_tokens_changes_only_its_verifiers():
+    grants = [Grant(f"app{number}", bytes([200 + number]) * 32, Role.WRITE, number) for number in range(20)]
+    stored = wanted = pack_grants(grants)
+    for grant in grants:
+        wanted = wanted.replace(grant.verifier, f"hidden, its id: {token_id(grant.verifier).hex()}".encode())
+    assert mask_token_verifiers(stored) == wanted != stored and len(wanted) == len(stored)
+    assert mask_token_verifiers(b"another record") == b"another record"
