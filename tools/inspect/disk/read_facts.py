@@ -7,7 +7,7 @@ of the configuration. `disk_facts.DiskFacts` has its keys.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
@@ -325,21 +325,28 @@ def _controller_facts(view: PeerView, applied: LogId, renewed: bool) -> Row:
             if records != (records := read()):
                 stages.append({"at": entry.id, **_decode_controller_records(records, renewed)})
         last = stages[-1]["current"]
-        stored = (value(config_key(num)) for num in range(max(last - MAX_CONFIGS_COMPARED, 1), last + 1))
-        history = [unpack_past_config(record) for record in stored if record is not None]
+
+        def history(first: int) -> Iterator[PastConfig]:
+            stored = (value(config_key(num)) for num in range(max(first, 1), last + 1))
+            return (unpack_past_config(record) for record in stored if record is not None)
+
+        recent = list(history(last - MAX_CONFIGS_COMPARED))
         return {
             "stages": stages,
-            "changes": list(_past_owner_changes(history, unpack_repairs(records[2]))),
-            "change_times": _change_times(history, records[1]),
+            "changes": list(_past_owner_changes(recent, unpack_repairs(records[2]))),
+            "change_times": _change_times(history(1), last, records[1]),
         }
 
 
-def _change_times(history: list[PastConfig], following: bytes | None) -> list[Row]:
-    """Return the fields of `disk_facts.ChangeTimes` for each change in `history`, and for the record `next`."""
+def _change_times(history: Iterable[PastConfig], last: int, following: bytes | None) -> list[Row]:
+    """Return the fields of `disk_facts.ChangeTimes` for each change in `history` after which other groups have shards
+    than before, for the change number `last`, and for the record `next`."""
     rows: dict[int, Row] = {}
+    owners = None
     for config, _, begun_ms, in_force_ms in history:
-        owners = sorted(set(config.shards))
-        rows[config.num] = {"begun_ms": begun_ms, "in_force_ms": in_force_ms, "owners": owners, "targets": owners}
+        # The last change may have been cancelled, and then `next` adds its targets.
+        if owners != (owners := sorted(set(config.shards))) or config.num == last:
+            rows[config.num] = {"begun_ms": begun_ms, "in_force_ms": in_force_ms, "owners": owners, "targets": owners}
     if following is not None:
         change = unpack_change(following)
         targets = sorted(set(change.config.shards))

@@ -85,11 +85,12 @@ def commit_gaps(group: GroupJournals, end_ms: int) -> Iterator[CommitGap]:
             _when_leader_stopped_leading(term, number),
             _when_last_follower_was_lost(group, number, trusts_crashes=False),
         )
+        leader = f"its leader {term.run.disk.name}" if term.run else "its leader"
         for paused_ms, resumed_ms in _journaled_process_pauses(term):
             pause = _OutageStart(
                 paused_ms,
-                f"its leader was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}",
-                cause=f"its leader was paused for {format_duration(resumed_ms - paused_ms)}",
+                f"{leader} was paused from {format_time(paused_ms)} to {format_time(resumed_ms)}",
+                cause=f"{leader} was paused for {format_duration(resumed_ms - paused_ms)}",
             )
             if min(onset.time_ms, until_ms if following else inf) <= resumed_ms + FIRST_COMMIT_ALLOWANCE_MS:
                 onset = min(onset, pause)

@@ -14,7 +14,7 @@ from shardkv.tools.inspect.checks.shard_check import committed_config
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.incidents.collect import collect_incidents
-from shardkv.tools.inspect.messages.disk_facts import ShardFacts
+from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED, ShardFacts
 from shardkv.wire.protocol import Put
 from tests.support.disks import put_current_config
 from tests.tools.inspect.helpers import read_in_process
@@ -66,6 +66,16 @@ CASES = {
     "it owns the shard": (RESTARTED, [OWNS], ("was down for at least 20.0 s", 10_000)),
     "the configuration is unknown": (RESTARTED, [], ("was down for at least 20.0 s", 10_000)),
     "it has left and joins again": (RESTARTED, [OWNS, LEAVES, (1, 30, 31)], None),
+    "it joined again many changes ago": (
+        RESTARTED,
+        [OWNS, LEAVES, (1, 30, 31), *[(1, 40, 41)] * (MAX_CONFIGS_COMPARED + 1)],
+        None,
+    ),
+    "it left many changes ago, after the outage": (
+        RESTARTED,
+        [OWNS, *[(2, 40, 41)] * (MAX_CONFIGS_COMPARED + 2)],
+        ("was down for at least 20.0 s", 10_000),
+    ),
     "it crashes while it has no shard": (CRASHED, [OWNS, (2, 0, 1), (1, 30, 31)], None),
     "it has not joined yet": (RESTARTED, [(2, 0, 0), (1, 40, 41)], None),
     "it leaves after the outage": (RESTARTED, [OWNS, (2, 40, 41)], ("was down for at least 20.0 s", 10_000)),
@@ -100,4 +110,4 @@ def test_an_outage_names_the_pause_that_began_it(tmp_path, steps_down):
         leader += journal_record(9001, NO_MAJORITY_HEARD_LINE, 2), journal_record(9001, "follow", 2)
         leader.append(journal_record(9500, "leader", 3, 0))
     (outage,) = outages(tmp_path, [leader, FOLLOWS, FOLLOWS], [OWNS])
-    assert outage.cause == "its leader was paused for 4.0 s, and no other peer took over"
+    assert outage.cause == "its leader server-1-0 was paused for 4.0 s, and no other peer took over"
