@@ -21,8 +21,8 @@ html_css_files = ["site.css"]
 extensions = ["myst_parser"]
 
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "docs/*/*.md"]
-exclude_patterns = [".*", "build", "tests", "tools", "store", "raftlog", "shardkv", "ctrler", "*.egg-info"]
+include_patterns = ["*.md", "docs/*.md", "docs/*/*.md", "tests/README.md"]
+exclude_patterns = [".*", "build", "tests/*/*", "tools", "store", "raftlog", "shardkv", "ctrler", "*.egg-info"]
 
 myst_heading_anchors = 4  # as on GitHub, so that links to sections work in both places
 
