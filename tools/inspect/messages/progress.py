@@ -11,6 +11,8 @@ ProgressCallback = Callable[[int, int], None]
 
 PROGRESS_INTERVAL_ENTRIES = 256
 """The number of entries between two progress reports of a reader."""
+LARGE_ENTRY_BYTES = 4096
+"""The size from which an entry gets a progress report of its own. A whole load may have only a few such entries."""
 
 
 def no_progress(done: int, total: int) -> None:
@@ -23,10 +25,11 @@ def sub_progress(progress: ProgressCallback, number: int, parts: int) -> Progres
     return lambda done, total: progress(1000 * number + 1000 * done // max(total, 1), 1000 * parts)
 
 
-def progress_rows_if_due(done: int, total: int) -> list[Row]:
+def progress_rows_if_due(done: int, total: int, entry_bytes: int = 0) -> list[Row]:
     """Return the progress rows that a reader adds to its answer after `done` of `total` entries: one every
-    `PROGRESS_INTERVAL_ENTRIES` entries, and otherwise none."""
-    return [] if done % PROGRESS_INTERVAL_ENTRIES else [{"progress": [min(done, total), total]}]
+    `PROGRESS_INTERVAL_ENTRIES` entries or at a large entry, and otherwise none."""
+    is_due = done % PROGRESS_INTERVAL_ENTRIES == 0 or entry_bytes >= LARGE_ENTRY_BYTES
+    return [{"progress": [min(done, total), total]}] if is_due else []
 
 
 def divert_progress_rows(answer: Iterable[Row], progress: ProgressCallback) -> Iterator[Row]:

@@ -86,7 +86,7 @@ def write_counts(
                 break
             end = entry.index
             if progress:
-                yield from progress_rows_if_due(end - start, last - start)
+                yield from progress_rows_if_due(end - start, last - start, len(entry.data))
             # The replay begins as late as it can. An entry without the prefix in its bytes names no wanted key, and a
             # quick scan begins only at a delete or a transaction.
             if not term and (wanted not in entry.data or (around and not _may_be_mass_write(entry))):

@@ -181,8 +181,13 @@ def test_the_terminal_says_that_compacted_writes_were_not_searched(tmp_path):
 
 
 @pytest.mark.medium
-def test_the_search_reports_its_progress_through_all_periods(tmp_path):
-    loops = [every(5, 600, lambda n: p.Delete(b"user/%04d" % n), begin_ms) for begin_ms in (LATER, 2 * LATER)]
+@pytest.mark.parametrize(
+    ("count", "write"),
+    [(600, lambda n: p.Delete(b"user/%04d" % n)), (4, lambda n: load(range(300)))],
+    ids=["many small entries", "a few large ones"],
+)
+def test_the_search_reports_its_progress_through_all_periods(tmp_path, count, write):
+    loops = [every(5, count, write, begin_ms) for begin_ms in (LATER, 2 * LATER)]
     verdict = judge([write_group(tmp_path, loops[0] + loops[1])])
     shares = []
     VerdictWithMassWrites(verdict, read_peer_traces(verdict), lambda done, total: shares.append(done / total))
