@@ -55,6 +55,10 @@ LAST_HEARTBEAT_SENT_LINE = "last heartbeat was sent at ms: {}"
 LAST_HEARTBEAT_ANSWER_LINE = "disk {} answered the heartbeat sent at ms: {}"
 """The line's `peer` still ran, on the disk with this incarnation, at this wall time of its leader."""
 
+CLOCK_OFFSET_LINE = "group's time was {} at wall time {}"
+"""The group's time, as this peer knows it, has moved against the peer's wall clock. Both numbers are in ms. Their
+difference holds, roughly, until the next such line or the end of the run. A run begins with no difference."""
+
 PEER_UNREACHABLE_LINE = "could not reach a peer"
 """The connection to the line's `peer` broke, and a new one could not be made."""
 

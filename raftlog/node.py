@@ -203,7 +203,8 @@ class Node:
         self.incarnation = core.state.incarnation = incarnation
         self.clock = clock
         self.wall_ms = wall_ms
-        self.time = NodeTime(self, SAVE_STEP)
+        self._journal = NodeJournal(core.state, wall_ms)
+        self.time = NodeTime(self, self._journal, SAVE_STEP)
         self.time_ms, self.store_time = self.time.now_ms, self.time.store
         self.fatal = fatal
         self.limits = limits or NodeLimits()
@@ -215,7 +216,6 @@ class Node:
         self._submitted_bytes = 0
         self._backlog = ApplyBacklog(self)
         self._reads = NodeReads(self)
-        self._journal = NodeJournal(core.state, wall_ms)
         self._entries_wanted: deque[EntriesWanted] = deque()
         self.snapshots = NodeSnapshots(self)
         self.maintenance = Maintenance(self)
@@ -826,10 +826,10 @@ class Node:
 
     def _save(self, save: Save) -> None:
         self._has_saved = True
-        journal = [] if self._stopping else self._journal.take()  # "stop" must stay the last line
+        stored, boot = self.time.take_time_to_store(STORE_TIME_WITH_OTHER_COMMIT), self.core.state.boot
+        journal = self._journal.take()
         # During a flush the disk is busy, and a save on this thread would stop the event loop for long.
         submit = self.log.submit_inline if self.rsm.flushing is None else self.log.submit
-        stored, boot = self.time.group_clock.take_time_to_store(STORE_TIME_WITH_OTHER_COMMIT), self.core.state.boot
 
         def job(txn: WriteTxn) -> None:
             write_save(txn, save, journal)
@@ -884,8 +884,6 @@ class Node:
     def journal_with(self, name: str) -> list[JournalRecord]:
         """Take the journal's waiting lines, and a new one `name`. The caller must write them. A stopping node has
         none."""
-        if self._stopping:  # the next start knows a clean stop by the last line
-            return []
         self.note(name)
         return self._journal.take()
 
@@ -932,8 +930,9 @@ class Node:
             while self._backlog.entries:
                 await trio.sleep(0.005)
             await self.maintenance.wait_until_flushed()
+        stored, boot = self.time.take_time_to_store(STORE_TIME_ALWAYS), self.core.state.boot
         journal = self.journal_with("stop")
-        stored, boot = self.time.group_clock.take_time_to_store(STORE_TIME_ALWAYS), self.core.state.boot
+        self._journal.close()
 
         def job(txn: WriteTxn) -> None:
             write_journal(txn, journal)

@@ -1,7 +1,8 @@
 """Collect the lines of a node's journal until its log is next written.
 
 Most lines come from the Raft core. This module adds those that no rule of Raft needs: when another peer was last known
-to run, which dates that peer's crash, and when this peer has caught up after its start.
+to run, which dates that peer's crash, when this peer has caught up after its start, and when the group's time differs
+from the wall clock.
 
 **The rule of this module**: a line never causes a write, and the lines that still wait at a crash are lost. The
 exception is a peer without a leader. It has nothing else to save, so its disk would look like that of an idle peer. It
@@ -15,8 +16,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 
+from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.journal_lines import (
     CAUGHT_UP_LINE,
+    CLOCK_OFFSET_LINE,
     LAST_HEARTBEAT_ANSWER_LINE,
     LAST_HEARTBEAT_SENT_LINE,
     LEADERLESS_LINE,
@@ -36,6 +39,9 @@ elections out of the journal."""
 RECORD_LEADERLESS_AFTER_S = 2.0
 """How long a peer must be without a leader before it writes that to its journal. A shorter time is an ordinary
 election."""
+CLOCK_OFFSET_STEP_MS, CLOCK_OFFSET_STEP_SHARE = 500, 0.1
+"""The offset of the group's time from the wall clock gets a new line when it has changed by more than both: this many
+ms, and this share of itself. So NTP's corrections add no line, and making up for an hour adds about 70."""
 
 
 class NodeJournal:
@@ -58,6 +64,8 @@ class NodeJournal:
         """From when on the node should call `take_for_own_write`, on its clock."""
         self._has_leader = True  # so that a start without one counts as a loss
         self._disk_says_leaderless = False
+        self._clock_offset_ms = 0
+        self._is_closed = False
 
     def add(self, events: Sequence[JournalEvent]) -> None:
         """Add a line for each event, with the current wall time."""
@@ -68,11 +76,29 @@ class NodeJournal:
         del self._lines[128:-128]  # a peer that is cut off saves only once, and its first lines say how that began
 
     def take(self) -> list[JournalRecord]:
-        """Return the waiting lines, and forget them. The caller must write them."""
+        """Return the waiting lines, and forget them. The caller must write them. After `close` there are none."""
+        if self._is_closed:
+            return []
         lines, self._lines = self._lines, []
         if self._disk_says_leaderless and self._state.leader is not None:
             self._disk_says_leaderless = False  # these lines name the leader
         return lines
+
+    def close(self) -> None:
+        """Give out no more lines, because the next start knows a clean stop by the last line, "stop"."""
+        self._is_closed = True
+
+    def observe_stored_time(self, stored: StoredTime | None) -> bool:
+        """Learn the time that the next commit stores, if any. Return whether that has added a `CLOCK_OFFSET_LINE`."""
+        if stored is None:
+            return False
+        offset_ms = stored.time_ms - stored.wall_ms
+        step_ms = max(CLOCK_OFFSET_STEP_MS, CLOCK_OFFSET_STEP_SHARE * abs(self._clock_offset_ms))
+        if abs(offset_ms - self._clock_offset_ms) <= step_ms:
+            return False
+        self._clock_offset_ms = offset_ms
+        self.add([JournalEvent(CLOCK_OFFSET_LINE.format(*stored), self._state.term, None)])
+        return True
 
     def observe_message(self, envelope: Envelope) -> None:
         """Learn from a message that the core has just processed."""

@@ -7,7 +7,6 @@ core and its disk.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Protocol
 
 from shardkv.raftlog.authors import operation_authored_by_leader
@@ -16,14 +15,16 @@ from shardkv.raftlog.group_clock import (
     STORE_TIME_IN_OWN_COMMIT,
     STORE_TIME_WHILE_ALARM_SET,
     GroupClock,
+    StoredTime,
     StoreTimeThreshold,
 )
 from shardkv.raftlog.hooks import hooks_of
 from shardkv.raftlog.machine import Alarm, Applied, Operation, OperationOutcome
+from shardkv.raftlog.node_journal import NodeJournal
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.storage import read_group_and_wall_time, write_group_and_wall_time
-from shardkv.store.engine import Writer
+from shardkv.raftlog.storage import read_group_and_wall_time, write_group_and_wall_time, write_journal
+from shardkv.store.engine import Writer, WriteTxn
 from shardkv.store.failpoints import DurableStepFailpoints
 
 ALARM_RETRY_MS = 100
@@ -43,6 +44,7 @@ class _TimeNode(Protocol):
     log: Writer
     clock: Callable[[], float]
     wall_ms: Callable[[], int]
+    is_writing_journal_alone: bool
 
     def is_leader(self) -> bool: ...
     def waits_for_log(self) -> bool: ...
@@ -53,12 +55,12 @@ class _TimeNode(Protocol):
 class NodeTime:
     """The part of a node that reports and stores the group's time, and proposes the alarm's command."""
 
-    def __init__(self, node: _TimeNode, save_step: DurableStepFailpoints) -> None:
+    def __init__(self, node: _TimeNode, journal: NodeJournal, save_step: DurableStepFailpoints) -> None:
         """Start the group's clock from the stored time, and let the node's core read and set it.
 
         `save_step` labels the database commits that store the time, so that crash tests can stop the peer at them.
         """
-        self._node, self._save_step = node, save_step
+        self._node, self._journal, self._save_step = node, journal, save_step
         state = node.core.state
         with node.log.engine.read() as txn:
             clock = GroupClock(node.clock, node.wall_ms, read_group_and_wall_time(txn, state.boot))
@@ -95,8 +97,22 @@ class NodeTime:
         those limits nothing is written.
         """
         if (stored := self.group_clock.take_time_to_store(threshold)) is not None:
-            job = partial(write_group_and_wall_time, stored=stored, boot=self._node.core.state.boot)
+            # A new line takes the waiting ones with it, or the journal's times would seem to go back.
+            journal = self._journal.take() if self._journal.observe_stored_time(stored) else []
+            boot = self._node.core.state.boot
+
+            def job(txn: WriteTxn) -> None:
+                write_journal(txn, journal)
+                write_group_and_wall_time(txn, stored, boot)
+
             self._node.log.submit(job, lambda _: None, self._save_step)
+
+    def take_time_to_store(self, threshold: StoreTimeThreshold) -> StoredTime | None:
+        """Return the time that the caller's commit must store, or None if the stored one is within `threshold`. This
+        may add a line to the journal, so call it before taking the lines for that commit."""
+        stored = self.group_clock.take_time_to_store(threshold)
+        self._journal.observe_stored_time(stored)
+        return stored
 
     def note_save(self, now: float) -> None:
         """Postpone the next check, because a save has ended at `now`, and has stored the time if that was necessary."""
@@ -118,6 +134,9 @@ class NodeTime:
         # could read it, but goes on as if it had none. That spares it the extra entry and the regular commits below.
         state_is_usable = not (state.needs_snapshot or state.no_space) and state.installing is None
         alarm = rsm.machine.alarm(rsm.overlay) if state_is_usable else None
+        # That write may hang, and a job behind it would end an idle peer. Nothing expires, so the time can wait.
+        if alarm is None and node.is_writing_journal_alone:
+            return
         hooks = hooks_of(rsm.machine)
         # Only our own machines promise that the alarm's command does nothing before its time. It can then serve as an
         # entry without effect.

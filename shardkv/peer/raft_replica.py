@@ -148,6 +148,10 @@ def health_text(node: Node, shortage: str = "") -> str:
         return f"the states of the peers differ at {at.term}:{at.index}, and no majority has equal ones"
     if shortage:
         return shortage
+    # Any other commit of log/ that takes so long ends the peer.
+    hung_s = 0.0 if node.log.busy_since is None else trio.current_time() - node.log.busy_since
+    if node.is_writing_journal_alone and hung_s > state.config.storage_stall_s:
+        return "a commit of its log/ hangs: it can store no writes until that ends"
     # Its own disk has space, so it leads a group in which no majority has enough.
     if node.core.short_of_space():
         accepted = "not even deletes are" if node.is_out_of_space() else "only deletes are"

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from shardkv.peer.disk import STATE_COMMIT_TIMEOUT_S
+from shardkv.peer.raft_replica import health_text
 from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.storage import read_journal
 from shardkv.store.memory_engine import MemoryEngine
@@ -42,8 +43,24 @@ def errors(group):
     return {peer: type(error) for peer, error in group._died}
 
 
-def test_an_idle_group_serves_after_a_cut_of_two_minutes_in_which_its_disks_hung_for_one():
+async def step_clocks(group, step_s):
+    """Set the peers' wall clocks, and wait until the commit that stores the group's time has recorded that."""
+    for name in group.names.values():
+        group._world._machine(name).set_clock(ahead_s=step_s)
+    await trio.sleep(2)
+    for peer in group.peers.values():
+        with peer.log.engine.read() as txn:
+            assert any(line.name.startswith("group's time was") for line in read_journal(txn)) == bool(step_s)
+
+
+def health(group):
+    return {health_text(peer.node) for peer in group.peers.values()}
+
+
+@pytest.mark.parametrize("step_s", [0, 3600])
+def test_an_idle_group_serves_after_a_cut_of_two_minutes_in_which_its_disks_hung_for_one(step_s):
     async def story(cluster, group):
+        await step_clocks(group, step_s)
         await cut_and_hang(cluster, group)
         for name in group.names.values():
             await cluster.heal_disk(name)  # the commit that has begun still hangs
@@ -92,5 +109,17 @@ def test_another_job_or_a_stop_behind_the_record_ends_its_peer_unless_the_record
         assert 2 not in errors(group)
         with MemoryEngine(last.log.engine.disk).read() as txn:
             assert [*read_journal(txn)][-1].name == "stop"
+
+    with_idle_group(story)
+
+
+def test_a_peer_is_not_healthy_while_its_record_hangs():
+    async def story(cluster, group):
+        await cut_and_hang(cluster, group)
+        assert health(group) == {"ok"}, "three seconds may be a busy disk"
+        await trio.sleep(5)
+        assert health(group) == {"a commit of its log/ hangs: it can store no writes until that ends"}
+        await trio.sleep(HANG_S)
+        assert health(group) == {"ok"}
 
     with_idle_group(story)
