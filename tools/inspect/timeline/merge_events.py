@@ -19,12 +19,16 @@ configurations, with less exact times. The steps of a move come from the logs of
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from heapq import merge
 from itertools import accumulate, pairwise, product
+from math import inf
 
 from shardkv.ctrler.refusals import parse_cancel_cause
 from shardkv.places import peer_name
+from shardkv.raftlog.storage import MAX_JOURNAL_LINES
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_controller_renewals, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.commit_proof import CommitStatus
@@ -67,7 +71,7 @@ def timeline_events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) 
             entries = _in_log_order(peers, _entry_events(group, disks, journals), journals)
             found += [
                 *_merge_journal_and_entry_events(_add_config_to_caught_up_events(group, journals), entries),
-                *_clock_skew_events(peers),
+                *_clock_skew_events(peers, disks),
             ]
         found += _deposed_leader_events(journals)
     if 0 in groups:
@@ -131,14 +135,17 @@ def _merge_journal_and_entry_events(journals: Sequence[Event], entries: Sequence
     An election that only an entry records is placed before its followers' events, and before the crash that kept it out
     of the leader's journal.
     """
-    found = list(journals)
-    for elected in (event for event in entries if event.kind == "leader"):
-        for number, event in enumerate(found):
-            if (event.kind, event.peer, event.term) == ("crash", elected.peer, elected.term):
-                found[number] = replace(event, order_ms=max(event.sort_time(), elected.sort_time()))
-        later = (number for number, event in enumerate(found) if _election_stage(event) > _election_stage(elected))
-        found.insert(next(later, len(found)), elected)
-    return found + [event for event in entries if event.kind != "leader"]
+    elections = [event for event in entries if event.kind == "leader"]  # in the order of their terms
+    elected_ms = {(event.peer, event.term): event.sort_time() for event in elections}
+
+    def after_election(event: Event) -> Event:
+        if event.kind == "crash" and (event.peer, event.term) in elected_ms:
+            return replace(event, order_ms=max(event.sort_time(), elected_ms[event.peer, event.term]))
+        return event
+
+    # Each election goes before the first journal event of a later stage.
+    found = merge(map(after_election, journals), elections, key=_election_stage)
+    return [*found] + [event for event in entries if event.kind != "leader"]
 
 
 def _add_config_to_caught_up_events(group: GroupHistory, journals: Sequence[Event]) -> list[Event]:
@@ -268,21 +275,20 @@ def _unknown_leader_name(group: GroupHistory) -> str:
 
 CLOCK_SKEW_TOLERANCE_MS = 1000
 """The clock difference, or backward jump of a clock, up to which no clock event is reported."""
-MAX_LATE_VOTE_MS = 10_000
-"""How long after an election was won a peer may still cast its vote in it. Only a later vote counts as evidence of
-clock skew."""
+MAX_VOTE_REQUEST_WAIT_MS = 10_000
+"""How long after an election was won a request for a vote may still be waiting for a connection to the voter."""
 
 
-def _clock_skew_events(group: Sequence[PeerTrace]) -> Iterator[Event]:
+def _clock_skew_events(group: Sequence[PeerTrace], disks: Sequence[PeerTrace]) -> Iterator[Event]:
     """Yield events for clocks that went back, and for the greatest difference between each two peers' clocks.
-    Differences up to `CLOCK_SKEW_TOLERANCE_MS` are ignored."""
+    Differences up to `CLOCK_SKEW_TOLERANCE_MS` are ignored. `disks` are those of `group`, and its old ones."""
     for trace in group:
         for before, after in pairwise(trace.journal):
             if after["time_ms"] < before["time_ms"] - CLOCK_SKEW_TOLERANCE_MS:
                 text = f"its clock went back by {format_duration(before['time_ms'] - after['time_ms'])}"
                 yield Event(after["time_ms"], trace.name, trace.gid, "clock", after["term"], text)
     worst: dict[tuple[str, str], tuple[int, int, int]] = {}
-    for ahead, behind, by_ms, time_ms, term in _clock_differences(group):
+    for ahead, behind, by_ms, time_ms, term in _clock_differences(group, disks):
         worst[ahead, behind] = max(worst.get((ahead, behind), (CLOCK_SKEW_TOLERANCE_MS, 0, 0)), (by_ms, time_ms, term))
     for (ahead, behind), (by_ms, time_ms, term) in worst.items():
         if by_ms > CLOCK_SKEW_TOLERANCE_MS:
@@ -290,10 +296,13 @@ def _clock_skew_events(group: Sequence[PeerTrace]) -> Iterator[Event]:
             yield Event(time_ms, ahead, group[0].gid, "clock", term, text)
 
 
-def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, int, int, int]]:
+def _clock_differences(
+    group: Sequence[PeerTrace], disks: Sequence[PeerTrace]
+) -> Iterator[tuple[str, str, int, int, int]]:
     """Yield lower bounds on the clock skew between peers, from pairs of events whose true order is known.
 
-    Each item is (peer whose clock is ahead, peer whose clock is behind, by at least how many ms, when, term).
+    Each item is (peer whose clock is ahead, peer whose clock is behind, by at least how many ms, when, term). A
+    message may wait for any time, in the socket of a paused peer for example, so a late reaction to it proves nothing.
     """
     won = {
         note["term"]: (trace.name, note["time_ms"])
@@ -301,7 +310,10 @@ def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, i
         for note in trace.journal
         if note["name"] == "leader"
     }
+    numbers = {trace.name: trace.head.peer for trace in group}
+    close_terms = _terms_won_without_a_spare_vote(group, disks)
     for trace in group:
+        began_ms = _run_beginnings(trace)
         for note in trace.journal:
             name, term, time_ms = note["name"], note["term"], note["time_ms"]
             # If no journal has the election, the line is compared with itself, which shows no difference.
@@ -310,15 +322,39 @@ def _clock_differences(group: Sequence[PeerTrace]) -> Iterator[tuple[str, str, i
             # nothing.
             if name == "follow" and note["peer"] is not None:
                 yield leader, trace.name, led_ms - time_ms, led_ms, term
-            # A vote comes before the win, unless the others were a majority without it. So only a much later one is
-            # proof.
-            elif name == "vote":
-                yield trace.name, leader, time_ms - led_ms - MAX_LATE_VOTE_MS, time_ms, term
+            elif name == "vote" and note["peer"] == numbers[leader]:
+                if term in close_terms:  # the win came after this vote
+                    yield trace.name, leader, time_ms - led_ms, time_ms, term
+                # The request was sent before the win, and no socket is older than its process.
+                elif note["boot"] in began_ms:
+                    yield trace.name, leader, began_ms[note["boot"]] - led_ms - MAX_VOTE_REQUEST_WAIT_MS, time_ms, term
         for run, later in pairwise(trace.runs):  # a leader has the entries of earlier terms before it is elected
             # An entry has its leader's time, so both leaders must be known to compare their clocks.
             if run["term"] in won and later["term"] in won:
                 behind, led_ms = won[later["term"]]
                 yield won[run["term"]][0], behind, run["to_ms"] - led_ms, run["to_ms"], run["term"]
+
+
+def _run_beginnings(trace: PeerTrace) -> dict[int, int]:
+    """Return the time of the first journal line of each run of a peer, by boot number."""
+    began_ms = {note["boot"]: note["time_ms"] for note in reversed(trace.journal)}
+    if len(trace.journal) >= MAX_JOURNAL_LINES:  # a full journal has dropped the beginning of its first run
+        del began_ms[trace.journal[0]["boot"]]
+    return began_ms
+
+
+def _terms_won_without_a_spare_vote(group: Sequence[PeerTrace], disks: Sequence[PeerTrace]) -> set[int]:
+    """Return the terms in which the journals of all voters show that no candidate had more votes than it needed."""
+    shapes = [trace.head.shape for trace in group if trace.head.shape]
+    voters = max(shapes, key=lambda shape: shape.last).voters if shapes else ()
+    # A disk that replaces a lost one starts in term 0, and lacks the votes of that one.
+    first_terms = {
+        trace.head.peer: min((note["term"] for note in trace.journal if note["term"]), default=inf) for trace in group
+    }
+    known_after = max((first_terms.get(peer, inf) for peer, _ in voters), default=inf)
+    votes = Counter((note["term"], note["peer"]) for disk in disks for note in disk.journal if note["name"] == "vote")
+    with_spare = {term for (term, _), count in votes.items() if count > len(voters) // 2}
+    return {term for term, _ in votes if term > known_after} - with_spare
 
 
 def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Event]:

@@ -15,7 +15,7 @@ from shardkv.ctrler.config_store import config_key, pack_past_config
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import ShardRecord, State, shard_key_prefix
-from shardkv.raftlog.storage import LOG_TABLES, read_hard_state, state_tables, write_hard_state
+from shardkv.raftlog.storage import LOG_TABLES, MAX_JOURNAL_LINES, read_hard_state, state_tables, write_hard_state
 from shardkv.raftlog.types import LogId, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
@@ -159,6 +159,39 @@ def test_a_clock_that_differs_is_told(tmp_path: Path, off_ms: int) -> None:
         assert told == ["server-1-1: its clock is ahead of server-1-0's, by 24.0 h or more"]
     else:
         assert told == ["server-1-0: its clock is ahead of server-1-1's, by 24.0 h or more"]
+
+
+def election(late_ms: int, *, started_ms: int = 0, third_votes: bool = True) -> list[list[Any]]:
+    """The journals of three peers. Peer 0 wins term 2, and the vote of peer 1 is dated `late_ms` after that."""
+    start = journal_record(0, "start", 1)
+    return [
+        [start, journal_record(130, "leader", 2, 0)],
+        [journal_record(started_ms, "start", 1), journal_record(130 + late_ms, "vote", 2, 0)],
+        [start, *[journal_record(120, "vote", 2, 0)] * third_votes],
+    ]
+
+
+@pytest.mark.parametrize("late_ms", [15_000, DAY_MS])
+@pytest.mark.parametrize("third", ["has voted", "is not read", "is replaced"])
+def test_a_vote_that_may_have_waited_in_a_socket_is_no_wrong_clock(tmp_path: Path, late_ms: int, third: str) -> None:
+    journals = election(late_ms)
+    if third == "is not read":
+        del journals[2]
+    elif third == "is replaced":
+        journals[2] = [journal_record(500, "start", 0), journal_record(600, "follow", 2, 0)]
+    assert clocks(tmp_path, *journals) == []
+
+
+def test_a_late_vote_with_which_a_full_journal_begins_is_no_wrong_clock(tmp_path: Path) -> None:
+    journals = election(DAY_MS)
+    journals[1] += [journal_record(DAY_MS + 200, "alive", 2)] * (MAX_JOURNAL_LINES - 1)
+    assert clocks(tmp_path, *journals) == []
+
+
+@pytest.mark.parametrize("proof", [{"third_votes": False}, {"started_ms": DAY_MS}])
+def test_a_late_vote_that_was_needed_or_is_from_a_later_start_shows_a_wrong_clock(tmp_path: Path, proof: Any) -> None:
+    told = clocks(tmp_path, *election(DAY_MS, **proof))
+    assert told == ["server-1-1: its clock is ahead of server-1-0's, by 24.0 h or more"]
 
 
 def test_a_clock_that_went_back_is_told(tmp_path: Path) -> None:
