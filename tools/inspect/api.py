@@ -42,7 +42,8 @@ from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.messages.time_query import KeyRange
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
 from shardkv.tools.inspect.text.formatting import Row
-from shardkv.tools.inspect.text.time_parser import parse_time
+from shardkv.tools.inspect.text.time_parser import END_KEYWORD, parse_time
+from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
 from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
 from shardkv.tools.inspect.timeline.merge_events import configurations, timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
@@ -338,8 +339,9 @@ class Disks:
         """Return the events of ``inspect timeline`` in order: of all groups, or of group `gid`.
 
         `since` and `until` are times as for `cluster_state`. A crash is included if it may have happened between them.
-        The logger ``shardkv`` warns of disks and entries that cannot be read. Raises `DiskError` if no peer (with
-        `gid`, no peer of that group) can be read.
+        The logger ``shardkv`` warns of disks and entries that cannot be read, and if a group's clock differed from the
+        wall clock at one of the two times. Raises `DiskError` if no peer (with `gid`, no peer of that group) can be
+        read.
         """
         gid = None if gid is None else operator.index(gid)
         with _as_disk_errors():
@@ -349,9 +351,12 @@ class Disks:
             raise DiskError(f"{self.directory} has no peer{of_group} that can be read")
         self._warn_of_doubts(gid)
         found = timeline_events(traces, old)
-        found = filter_events(
-            found, _time_bound_ms(since, last_event_time(found)), _time_bound_ms(until, last_event_time(found)), gid
-        )
+        since_ms, until_ms = (_time_bound_ms(time, last_event_time(found)) for time in (since, until))
+        for name, time, time_ms in (("since", since, since_ms), ("until", until, until_ms)):
+            if time_ms is not None and time != END_KEYWORD:
+                for warning in clock_warnings([self.directory], time_ms, gid):
+                    logging.getLogger("shardkv").warning("shardkv: %s: %s: %s", self.directory, name, warning)
+        found = filter_events(found, since_ms, until_ms, gid)
         return tuple(Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
 
     def _read_traces(self) -> tuple[list[PeerTrace], list[PeerTrace]]:
@@ -431,7 +436,7 @@ class ClusterState:
     limits: tuple[str, ...]
     """Why acknowledged writes may be missing. Empty if the disks prove the answer."""
     notes: tuple[str, ...]
-    """Other warnings, such as directories that were not read."""
+    """Other warnings, such as directories that were not read, or a group's clock that differed from the wall clock."""
     at_ms: int | None = field(default=None, compare=False)
     """The time that `at` was interpreted as, in ms since 1970. None for the end of the disks, and for a backup."""
 
@@ -456,6 +461,5 @@ def cluster_state(
             values[row.key] = row.value, row.version
             if row.expires_ms:
                 expiries[row.key] = row.expires_ms
-    return ClusterState(
-        MappingProxyType(values), MappingProxyType(expiries), tuple(found.limits), tuple(found.notes), at_ms
-    )
+    notes = (*found.notes, *(clock_warnings(places, at_ms) if at_ms else ()))
+    return ClusterState(MappingProxyType(values), MappingProxyType(expiries), tuple(found.limits), notes, at_ms)

@@ -73,6 +73,7 @@ VERBS = {
     "info": QuerySpec("queries.peer_info:info"),
     "heading": QuerySpec("queries.peer_info:summary_with_shard_count"),
     "starts": QuerySpec("queries.peer_info:starts", over_network=False),
+    "clock": QuerySpec("queries.peer_info:journal_and_stored_time"),
     "log": QuerySpec("queries.dump_log:dump_log"),
     "cut_log": QuerySpec("queries.dump_cut_entries:dump_cut_entries", over_network=False),
     "kept": QuerySpec("disk.entry_source:retained_range"),

@@ -362,8 +362,9 @@ def timeline(
     if gid is not None and all(trace.gid != gid for trace in (*traces, *old)):
         fail(f"no peer of group {gid} was read", EXIT_USAGE)
     found = timeline_events(traces, old)
-    since_ms = resolve_time_option("--since", since, directories, bound=True, last_event_ms=last_event_time(found))
-    until_ms = resolve_time_option("--until", until, directories, bound=True, last_event_ms=last_event_time(found))
+    end_ms = last_event_time(found)
+    since_ms = resolve_time_option("--since", since, directories, bound=True, last_event_ms=end_ms, gid=gid)
+    until_ms = resolve_time_option("--until", until, directories, bound=True, last_event_ms=end_ms, gid=gid)
     found = filter_events(found, since_ms, until_ms, gid)
     worst = max(worst, EXIT_NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:

@@ -39,6 +39,7 @@ from shardkv.tools.inspect.text.formatting import (
     quote_bytes,
 )
 from shardkv.tools.inspect.text.log_table import LOG_TABLE_HEADER, LogTable, TerminalLineFormatter
+from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
 from shardkv.tools.legacy.names import with_old_keys
 from shardkv.wire.client_ids import is_shared_client
 
@@ -159,8 +160,8 @@ def _parse_run_filter(directory: Path, since: str | None, until: str | None, gid
         fail(
             "group 0 are the controllers, which store no keys: `inspect log --group 0` shows their entries", EXIT_USAGE
         )
-    since_ms = resolve_time_option("--since", since, [directory], bound=True)
-    until_ms = resolve_time_option("--until", until, [directory], bound=True)
+    since_ms = resolve_time_option("--since", since, [directory], bound=True, gid=gid)
+    until_ms = resolve_time_option("--until", until, [directory], bound=True, gid=gid)
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         fail("--since is after --until", EXIT_USAGE)
     return _WriteRunFilter(since_ms, until_ms, gid)
@@ -186,6 +187,10 @@ def _show_recent_writes(
     left_out = sum(not selection.has(run) for run in found.runs)
     found.runs = [run for run in found.runs if selection.has(run)]
     found.limits += caveats_of_run_list(found, disks, prefix, selection.is_near)
+    for option, time_ms in (("--since", selection.since_ms), ("--until", selection.until_ms)):
+        if time_ms is not None:
+            warnings = clock_warnings([directory], time_ms, selection.gid)
+            found.limits += [f"which writes were made before {option}: {warning}" for warning in warnings]
     if not in_hex and parse_displayed_key(prefix) != prefix:
         found.limits.append("the writes to binary keys that are shown like this prefix: give --hex for them")
     is_cluster = bool(disks.scope.folders)

@@ -285,7 +285,7 @@ def log(
     _check_options(directory, form, rest, redact=redact, count=count, stats=stats)
     form = "jsonl" if as_json and form == "table" else form
     # With a new salt for each run, nobody can test a guess against what --redact prints.
-    wanted = _options_to_log_filter(rest, directory) | {"salt": os.urandom(16).hex() if redact else None}
+    wanted = _options_to_log_filter(rest, directory, gid) | {"salt": os.urandom(16).hex() if redact else None}
     scope = discover_peers([directory])
     # `scope.folders` is empty unless DIR is the directory of a cluster.
     if gid is not None and not scope.folders:
@@ -351,13 +351,13 @@ _WRITES_SENT_AS_TRANSACTIONS = {
 }
 
 
-def _options_to_log_filter(options: Row, directory: Path) -> Row:
+def _options_to_log_filter(options: Row, directory: Path, gid: int | None) -> Row:
     """Convert the command-line `options` of `inspect log` into the options of `dump_log`: resolve the times, and encode
     the key and the prefix in hex."""
     found = translate_old_log_options(options)
     found |= found.pop("session")
     for name in ("since", "until"):
-        found[f"{name}_ms"] = resolve_time_option(f"--{name}", found[f"{name}_ms"], [directory], bound=True)
+        found[f"{name}_ms"] = resolve_time_option(f"--{name}", found[f"{name}_ms"], [directory], bound=True, gid=gid)
     keys = {name: key_argument_to_hex(found[name], found["in_hex"]) for name in ("key", "prefix") if found[name]}
     # An empty prefix sets no condition.
     return found | {"prefix": None} | keys

@@ -8,14 +8,21 @@ from pathlib import Path
 from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.sibling_peers import last_entry_time
 from shardkv.tools.inspect.text.formatting import format_time
-from shardkv.tools.inspect.text.time_parser import MAX_TIME_MS, parse_time
+from shardkv.tools.inspect.text.time_parser import END_KEYWORD, MAX_TIME_MS, parse_time
+from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
 
 
 def resolve_time_option(
-    option: str, text: str | None, paths: Sequence[Path], *, bound: bool = False, last_event_ms: int = 0
+    option: str,
+    text: str | None,
+    paths: Sequence[Path],
+    *,
+    bound: bool = False,
+    last_event_ms: int = 0,
+    gid: int | None = None,
 ) -> int | None:
     """Parse `text`, the value of `option`, to ms since 1970 as `parse_time` does, and print the resulting time on
-    standard error.
+    standard error. Warn there if the clock of a group, or of group `gid`, differed from the wall clock at that time.
 
     Return None if `text` is None, or if it is "end" and not a `bound`. The end is the time of the last entry on the
     disks in `paths`, unless `last_event_ms` is given: a timeline's last event may be long after the last entry. Raises
@@ -37,4 +44,7 @@ def resolve_time_option(
         warn(f"{option} is after the year 9999: for milliseconds, write {time_ms // 1000}ms")
     elif time_ms is not None:
         warn(f"{option} is {format_time(time_ms) if time_ms else '1970-01-01 00:00:00.000'} UTC")
+    if time_ms is not None and text != END_KEYWORD:  # the end was not read from a wall clock
+        for warning in clock_warnings(paths, time_ms, gid):
+            warn(f"{option}: {warning}. A time that `inspect history` or `log` shows needs no correction")
     return time_ms

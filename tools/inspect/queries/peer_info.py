@@ -15,6 +15,7 @@ from shardkv.raftlog.storage import (
     EMPTY_MEMBERSHIP,
     CorruptLog,
     read_applied,
+    read_group_and_wall_time,
     read_hard_state,
     read_hard_state_copies,
     read_journal,
@@ -99,6 +100,15 @@ def starts(directory: Path) -> list[Row]:
     `StoreError`."""
     with open_log(directory) as peer:
         return _start_rows(_read_journal(peer))
+
+
+def journal_and_stored_time(directory: Path) -> Row:
+    """Return the peer's `gid`, its `journal`, and the group's time and wall time that it has `stored` last, or None.
+    Raises `NothingToRead` for a kvsrv, and `StoreError`."""
+    with open_log(directory) as peer:
+        with peer.log.read() as log:
+            stored = read_group_and_wall_time(log, read_start_count(log))
+        return {"gid": peer.stamp.gid, "journal": _read_journal(peer), "stored": stored and list(stored)}
 
 
 def _read_journal(peer: OpenPeer) -> list[Row]:

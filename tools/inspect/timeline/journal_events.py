@@ -8,6 +8,7 @@ from math import inf
 
 from shardkv.raftlog.journal_lines import (
     CAUGHT_UP_LINE,
+    CLOCK_OFFSET_LINE,
     DROPPED_ENTRIES_LINE,
     LAST_HEARTBEAT_ANSWER_LINE,
     LAST_HEARTBEAT_SENT_LINE,
@@ -19,6 +20,7 @@ from shardkv.raftlog.journal_lines import (
 from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_time
+from shardkv.tools.inspect.timeline.clock_offsets import describe_offset_lines
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import (
     REASON_ONLY_JOURNAL_LINES,
@@ -100,9 +102,12 @@ def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Itera
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one
     # counts.
     superseded = [line for line in run if parse_numbers_in_journal_line(line["name"], CAUGHT_UP_LINE)][:-1]
+    offset_texts = describe_offset_lines(run)
     for number, line in enumerate(run):
         name = line["name"]
         before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
+        if number in offset_texts:
+            yield replace(_line_event(gid, disk.name, line), text=offset_texts[number])
         if _belongs_to_another_event(name) or line in superseded:
             continue
         event = _line_event(gid, disk.name, line)
@@ -133,7 +138,8 @@ def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Itera
 def _belongs_to_another_event(name: str) -> bool:
     # "alive", `PEER_UNREACHABLE_LINE` and the last heartbeat or answer date a crash. `REASON_ONLY_JOURNAL_LINES` lines
     # give the cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an
-    # installed snapshot. `LEADERLESS_LINE` repeats what the requests for votes show.
+    # installed snapshot. `LEADERLESS_LINE` repeats what the requests for votes show. `describe_offset_lines`
+    # chooses among the lines `CLOCK_OFFSET_LINE`.
     if (
         name in ("alive", PEER_UNREACHABLE_LINE, LEADERLESS_LINE)
         or name in REASON_ONLY_JOURNAL_LINES
@@ -143,6 +149,7 @@ def _belongs_to_another_event(name: str) -> bool:
     return any(
         parse_numbers_in_journal_line(name, form)
         for form in (
+            CLOCK_OFFSET_LINE,
             LAST_HEARTBEAT_SENT_LINE,
             LAST_HEARTBEAT_ANSWER_LINE,
             SNAPSHOT_LAST_INDEX_LINE,

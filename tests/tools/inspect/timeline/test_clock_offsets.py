@@ -1,0 +1,197 @@
+"""A group's time that differs from the wall clock: what the journals record, and which commands warn of it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+import trio
+
+from shardkv import disks
+from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, StoredTime
+from shardkv.raftlog.journal_lines import CLOCK_OFFSET_LINE
+from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, read_journal, read_start_count, write_group_and_wall_time
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
+from shardkv.tools.testkit.sim_cluster.directories import write_directories
+from shardkv.tools.testkit.sim_cluster.world import START_WALL_TIME_MS, SimWorld, simulate
+from tests.raftlog.lone_node import LoneNode
+from tests.support.cli import call
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, journal_record
+
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
+HOUR_MS = 3_600_000
+BEHIND = "the clock of group 1 was behind the wall clock, so writes are dated up to about 3600.0 s too early"
+
+
+def play(folder: Path, story: Callable[[SimCluster], Awaitable[None]]) -> None:
+    """Write the directories of a simulated cluster that has stored a key, lived through `story`, and deleted it."""
+
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=3, shards=1)
+        kv = cluster.client()
+        await kv.put("key", b"value")
+        await trio.sleep(10)
+        await story(cluster)
+        await kv.delete("key")
+        await trio.sleep(2)
+        write_directories(cluster._raft_groups(), folder)
+
+    simulate(body)
+
+
+async def set_clocks(cluster: SimCluster, offset_s: float, *peers: int) -> None:
+    names = cluster._group(1).names
+    cluster._world.wall_offsets_s.update({names[peer]: offset_s for peer in peers or names})
+    await trio.sleep(3)
+
+
+def warned_seconds(folder: Path, seconds: range) -> list[int]:
+    return [second for second in seconds if clock_warnings([folder], START_WALL_TIME_MS + 1000 * second)]
+
+
+@pytest.fixture(scope="module")
+def stepped(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directories of a cluster in which the wall clocks of group 1 were set forward by an hour."""
+    folder = tmp_path_factory.mktemp("stepped")
+    play(folder, lambda cluster: set_clocks(cluster, 3600))
+    return folder
+
+
+def behind_in(text: str) -> bool:
+    return BEHIND.removesuffix("3600.0 s too early") in text and "s too early" in text
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "words",
+    [
+        "inspect get DIR key --at",
+        "inspect scan DIR --at",
+        "backup FILE --from DIR --at",
+        *(
+            f"inspect {command} {option}"
+            for command in ("log DIR", "log DIR --stats", "log PEER", "history DIR", "timeline DIR", "undo DIR RUN")
+            for option in ("--since", "--until")
+        ),
+    ],
+)
+def test_each_command_warns_of_a_time_in_the_span_and_of_no_other(stepped: Path, tmp_path: Path, words: str) -> None:
+    runs = [json.loads(line) for line in run("history", stepped, "--json")[1].splitlines()]
+    names = {"DIR": stepped, "PEER": stepped / "server-1-0", "RUN": runs[-2]["run"]}
+    for second, is_in_span in ((5, False), (13, True)):
+        names["FILE"] = tmp_path / f"backup-{second}"
+        found = call(*(names.get(word, word) for word in words.split()), f"{START_WALL_TIME_MS + 1000 * second}ms")
+        assert behind_in(found.stderr) == is_in_span
+        # `undo` refuses a range that ends before its run.
+        assert found.exit_code == (2 if words.endswith("RUN --until") else 0), found.stderr
+
+
+@pytest.mark.medium
+def test_programs_are_warned_too(stepped: Path, caplog: pytest.LogCaptureFixture) -> None:
+    ten_minutes_ago = START_WALL_TIME_MS / 1000 + 3000
+    last = json.loads(run("history", stepped, "--since", ten_minutes_ago, "--json")[1].splitlines()[-1])
+    assert list(map(behind_in, last["limits"])) == [True]
+    assert any(map(behind_in, disks.cluster_state(stepped, at=ten_minutes_ago).notes))
+    disks.open(stepped).timeline(since=ten_minutes_ago, gid=0)
+    disks.open(stepped).timeline(until="end")
+    assert not behind_in(caplog.text + run("log", stepped, "--until", "end")[2])
+    disks.open(stepped).timeline(since=ten_minutes_ago)
+    assert behind_in(caplog.text)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("step_s", "side"), [(5, "behind"), (-5, "ahead of")])
+def test_the_warning_and_the_timeline_follow_a_step_until_it_is_made_up(tmp_path: Path, step_s: int, side: str) -> None:
+    async def story(cluster: SimCluster) -> None:
+        await set_clocks(cluster, step_s)
+        for _ in range(35):
+            await cluster.client().put("other", b"")
+            await trio.sleep(2)
+
+    play(tmp_path, story)
+    assert warned_seconds(tmp_path, range(2, 90, 20)) == [22, 42]
+    (warning,) = clock_warnings([tmp_path], START_WALL_TIME_MS + 22_000)
+    assert f"was {side} the wall clock" in warning and warning.endswith("early" if step_s > 0 else "late")
+    events = disks.open(tmp_path).timeline()
+    first, second = (event.text for event in events if (event.peer, event.kind) == ("server-1-0", "journal"))
+    assert first.startswith("the group's time, as it knows it, is 4.") and first.endswith(f" s {side} its wall clock")
+    assert second == "the group's time is within a second of its wall clock again"
+    assert not any(event.kind == "clock" for event in events)
+
+
+async def restart_all(cluster: SimCluster) -> None:
+    cluster._group(1).crash()
+    await trio.sleep(30)
+    cluster._group(1).start()
+
+
+async def correct_as_ntp_does(cluster: SimCluster) -> None:
+    for offset_s in (0.4, 0.8, 0.3, -0.2):
+        await set_clocks(cluster, offset_s)
+        await cluster.client().put("other", b"")
+
+
+async def set_one_follower(cluster: SimCluster) -> None:
+    await set_clocks(cluster, -3600, (await cluster._group(1).wait_leader() + 1) % 3)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("story", [restart_all, correct_as_ntp_does, set_one_follower])
+def test_what_misdates_no_write_gives_no_warning(
+    tmp_path: Path, story: Callable[[SimCluster], Awaitable[None]]
+) -> None:
+    play(tmp_path, story)
+    assert warned_seconds(tmp_path, range(0, 60, 3)) == []
+
+
+def offset_line(wall_ms: int, offset_ms: int) -> JournalRecord:
+    return journal_record(wall_ms, CLOCK_OFFSET_LINE.format(NOON_MS + wall_ms + offset_ms, NOON_MS + wall_ms), 1)
+
+
+@pytest.mark.parametrize("end", ["stop", "start"])
+def test_a_span_covers_both_clocks_and_ends_with_its_run(tmp_path: Path, end: str) -> None:
+    journal = [offset_line(2 * HOUR_MS, -HOUR_MS), journal_record(3 * HOUR_MS, end, 1)]
+    PeerBuilder(0, journal=journal).write(tmp_path)
+    warned = [clock_warnings([tmp_path], NOON_MS + minutes * 60_000) for minutes in (59, 61, 179, 181)]
+    assert warned == [[], [f"around this time, {BEHIND}"], [f"around this time, {BEHIND}"], []]
+
+
+@pytest.mark.parametrize(
+    ("offsets", "is_warned"), [((-1, 0), True), ((-1, -1, 0), True), ((-1, 0, 0), False), ((-1, 1, 0), False)]
+)
+def test_half_of_the_disks_must_agree(tmp_path: Path, offsets: tuple[int, ...], is_warned: bool) -> None:
+    for peer, hours in enumerate(offsets):
+        PeerBuilder(peer, journal=[offset_line(0, hours * HOUR_MS)]).write(tmp_path)
+    assert bool(clock_warnings([tmp_path], NOON_MS)) == is_warned
+
+
+def test_a_disk_of_an_older_release_has_its_last_stored_time(tmp_path: Path) -> None:
+    directory = PeerBuilder(0, journal=[journal_record(0, "start", 1), journal_record(2 * HOUR_MS, "stop", 1)]).write(
+        tmp_path
+    )
+    log = LmdbEngine.open(directory / "log", LOG_TABLES, None)
+    with log.write() as txn:
+        write_group_and_wall_time(txn, StoredTime(NOON_MS + HOUR_MS, NOON_MS + 2 * HOUR_MS), read_start_count(txn))
+    log.close()
+    assert [bool(clock_warnings([tmp_path], NOON_MS + minutes * 60_000)) for minutes in (110, 130)] == [True, False]
+
+
+async def test_the_line_comes_after_the_waiting_ones_and_before_the_stop(autojump_clock) -> None:
+    peer = await LoneNode(1).leading()
+    await peer.write(b"command")
+    peer.node.note("waiting")
+    peer.wall_ahead_ms = HOUR_MS
+    peer.node.store_time(STORE_TIME_ALWAYS)
+    peer.wall_ahead_ms = 2 * HOUR_MS
+    await peer.node.stop()
+    peer.wall_ahead_ms = 3 * HOUR_MS
+    peer.node.store_time(STORE_TIME_ALWAYS)
+    await peer.wait(0.1)
+    with peer.log.engine.read() as txn:
+        assert [line.name.split()[0] for line in read_journal(txn)][-4:] == ["waiting", "group's", "group's", "stop"]
