@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 
 from shardkv.peer.cut_entries import list_cut_entry_files
@@ -313,12 +314,12 @@ def _simultaneous_stale_starts(
     starts = [(disk, events, relapse) for disk, events in relapsed for relapse in events.stale_starts]
     # A peer was down from `since_ms` to its start at `time_ms`. If such intervals overlap, they do so at the end of
     # one.
-    for moment in sorted((relapse.time_ms for _, _, relapse in starts), reverse=True):
-        down = [
-            (disk, events, relapse) for disk, events, relapse in starts if relapse.since_ms <= moment <= relapse.time_ms
-        ]
-        if 0 < size <= len({disk.label for disk, _, _ in down}):  # a size of 0 is unknown
-            return down
+    down: list[int] = []  # positions in `starts`
+    latest_first = sorted(range(len(starts)), key=lambda at: starts[at][2].time_ms, reverse=True)
+    for moment, started in groupby(latest_first, key=lambda at: starts[at][2].time_ms):
+        down = [at for at in (*down, *started) if starts[at][2].since_ms <= moment]
+        if 0 < size <= len({starts[at][0].label for at in down}):  # a size of 0 is unknown
+            return [starts[at] for at in sorted(down)]
     return []
 
 

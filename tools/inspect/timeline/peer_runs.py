@@ -12,6 +12,7 @@ gives only a *likely* end of the interval.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -159,14 +160,20 @@ def find_runs(disks: Sequence[DiskRunEvidence]) -> GroupRuns:
     stray_errors = []
     for disk in disks:
         # A peer's log of events goes on when its disk is replaced, so an end may belong to a run on an old disk.
-        own_disks = [other for other in disks if other.peer == disk.peer]
+        own = [(run, at) for other in disks if other.peer == disk.peer for at, run in enumerate(by_disk[other])]
+        own.reverse()  # so that, of runs with equal times, the one that was given first is chosen
+        own.sort(key=lambda pair: (pair[0].started_ms, pair[0].restart_ms))
+        starts_ms = [run.started_ms for run, _ in own]
         for end in disk.known_ends:
-            run = _find_run_ended_by_exit(end, (run for other in own_disks for run in by_disk[other]))
-            survived = run is not None and _ran_on_after_error(run, end)
-            if run is not None and run.known_end is None and not survived:
-                runs = by_disk[run.disk]
-                runs[runs.index(run)] = _run_with_known_exit(run, end)
-            elif end.how == "error":
+            if (found := _find_run_ended_by_exit(end, starts_ms)) is None:
+                survived = False
+            else:
+                runs, at = by_disk[own[found][0].disk], own[found][1]
+                survived = _ran_on_after_error(runs[at], end)
+                if runs[at].known_end is None and not survived:
+                    runs[at] = _run_with_known_exit(runs[at], end)
+                    continue
+            if end.how == "error":
                 stray_errors.append(StrayError(disk, end, survived))
     return GroupRuns(by_disk, stray_errors)
 
@@ -190,17 +197,12 @@ def _split_at_starts(disk: DiskRunEvidence) -> Iterator[PeerRun]:
 # --- known ends -------------------------------------------------------------------------------------------------------
 
 
-def _find_run_ended_by_exit(end: KnownProcessExit, runs: Iterable[PeerRun]) -> PeerRun | None:
-    """Return the run to which the known end `end` belongs: the last of `runs` that started between that process's
-    launch and its end, or None."""
-
-    def is_its_run(run: PeerRun) -> bool:
-        # A peer can be killed and started again within one simulated millisecond. The kill is then of the earlier run.
-        if end.how == "kill" and run.started_ms == end.time_ms:
-            return False
-        return end.launched_ms <= run.started_ms <= end.time_ms
-
-    return max(filter(is_its_run, runs), key=lambda run: (run.started_ms, run.restart_ms), default=None)
+def _find_run_ended_by_exit(end: KnownProcessExit, starts_ms: Sequence[int]) -> int | None:
+    """Return the position, in the sorted `starts_ms`, of the run to which the known end `end` belongs: the last that
+    started between that process's launch and its end, or None. A crash loop leaves any number of ends to look up."""
+    # A peer can be killed and started again within one simulated millisecond. The kill is then of the earlier run.
+    at = (bisect_left if end.how == "kill" else bisect_right)(starts_ms, end.time_ms) - 1
+    return at if at >= 0 and starts_ms[at] >= end.launched_ms else None
 
 
 def _ran_on_after_error(run: PeerRun, end: KnownProcessExit) -> bool:
