@@ -236,7 +236,8 @@ def create_directory_atomically(
                 temporary.mkdir(0o700)
             yield temporary
             if check and (findings := verify_peer(temporary).findings):
-                raise CannotOpen(f"{path} would be damaged: {'; '.join(findings[:3])}")
+                more = f"; and {len(findings) - 3} more" if len(findings) > 3 else ""
+                raise CannotOpen(f"{path} would be damaged: {'; '.join(findings[:3])}{more}")
             admit(temporary)
             for lock in temporary.glob("*/lock.mdb"):
                 lock.unlink()

@@ -344,9 +344,10 @@ def _compare_with_stored(peer: OpenPeer, here: PeerExtent, player: Replayer, fro
         with peer.view() as view:
             if read_applied(view.meta)[0] == here.stored:  # else a running peer has written its state again
                 row["compared"] = "rows"
-                findings += islice(
-                    describe_state_differences(player.machine, player.view, view.state), MAX_DIFFERENCES_SHOWN
-                )
+                differences = describe_state_differences(player.machine, player.view, view.state)
+                findings += islice(differences, MAX_DIFFERENCES_SHOWN)
+                if next(differences, None):
+                    findings.append(f"there are more differences than these {MAX_DIFFERENCES_SHOWN}")
     return {**row, "findings": findings}
 
 

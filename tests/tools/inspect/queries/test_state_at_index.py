@@ -7,6 +7,7 @@ import json
 import tempfile
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -26,9 +27,10 @@ from shardkv.tools.cluster.fork_server import StartRequest
 from shardkv.tools.inspect.copies.export import export_peer
 from shardkv.tools.inspect.disk import stored_state
 from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.queries import state_at_index
 from shardkv.tools.inspect.queries.state_at_index import ReplayTarget, open_replayed_state
 from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
-from tests.tools.inspect.helpers import run, tamper_with_row
+from tests.tools.inspect.helpers import read_in_process, run, tamper_with_row
 from tests.tools.inspect.modelled_peer import TABLES, ModelledLog, make_modelled_log
 from tests.tools.inspect.peer_builder import MEMBERS, PeerBuilder
 
@@ -178,6 +180,14 @@ def test_a_row_that_the_log_does_not_give_is_a_finding(
     code, out, _ = run("replay", directory, "--to-index", "applied")
     assert code == 1 and "it differs" in out and "FINDING: shard " in out
     assert run("replay", directory, "--to-index", COMMIT)[0] == 0  # the log alone
+
+
+def test_a_list_of_differences_says_when_it_is_cut(past: ModelledLog, tmp_path: Path) -> None:
+    directory = past.write(tmp_path, APPLIED, COMMIT)
+    for count, last in ((10, "difference 9"), (11, "there are more differences than these 10")):
+        differences = (f"difference {number}" for number in range(count))
+        with read_in_process(), patch.object(state_at_index, "describe_state_differences", return_value=differences):
+            assert replay(directory, "--to-index", "applied")[1][0]["findings"][-1] == last
 
 
 def test_a_whole_state_that_is_wrong_is_found_by_its_hash(past: ModelledLog, tmp_path: Path) -> None:
