@@ -78,7 +78,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
         further = command("shardkv inspect", *directories, html="verdict.html")
     if as_json:
         print_json(_as_json(found, further, is_plain=report is None))
-        for gap in found.gaps:
+        for gap in filter(None, [*found.gaps, found.trimmed]):
             click.echo(gap, err=True)
     elif all(peer.gid is None for peer in found.peers) and [one.severity for one in found.findings] == ["unchecked"]:
         click.echo(escape_unprintable(f"Nothing could be checked: {finding_title(found.findings[0], found)}"))
@@ -94,7 +94,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
 
 
 def _as_json(found: Verdict, further: str | None, *, is_plain: bool) -> Row:
-    row = {key: value for key, value in asdict(found).items() if key != "gaps"}
+    row = {key: value for key, value in asdict(found).items() if key not in ("gaps", "trimmed")}
     listed = [{field.name: one[field.name] for field in fields(Incident)} for one in row["incidents"]]
     incidents = {"found": listed, "not_looked_for": MASS_WRITE_KINDS if is_plain else (), "command": further}
     return row | {"suspects": found.suspects, "incidents": incidents}

@@ -72,7 +72,8 @@ class Verdict:
     `result` is `faulty` if a finding is a fault, `partial` if there is none but not everything was seen, and `fine`
     only if every peer's log and state was checked. `cluster` is the cluster's id in hex, and `configuration` the number
     of the one in force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which
-    entries could not be compared. `incidents` are ranked, and do not change the result.
+    entries could not be compared. `incidents` are ranked, and do not change the result. `trimmed` is a
+    sentence about the journals that have dropped their oldest lines, or "".
     """
 
     result: VerdictResult
@@ -82,6 +83,7 @@ class Verdict:
     findings: tuple[Finding, ...]
     gaps: tuple[str, ...] = ()
     incidents: tuple[Incident, ...] = ()
+    trimmed: str = ""
 
     @property
     def suspects(self) -> tuple[str, ...]:

@@ -72,7 +72,8 @@ def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
 
 
 def describe_coverage(verdict: Verdict) -> str:
-    """Return sentences that say which peers were read, and which of their entries were not compared."""
+    """Return sentences that say which peers were read, how far their journals reach, and which of their entries were
+    not compared."""
     # A place that could not be read has no group.
     read = [peer for peer in verdict.peers if peer.gid is not None]
     # A folder of `shardkv.open` has neither a cluster nor a log (`last`). Several folders are counted like peers.
@@ -90,7 +91,7 @@ def describe_coverage(verdict: Verdict) -> str:
         text += f", cluster {verdict.cluster[:8]}"
     if verdict.configuration is not None:  # only a controller's disk records it
         text += f". Configuration {verdict.configuration} is in force"
-    return f"{text}." + "".join(f" In {gap}." for gap in verdict.gaps)
+    return " ".join(filter(None, [f"{text}.", verdict.trimmed, *(f"In {gap}." for gap in verdict.gaps)]))
 
 
 def _count_peers(disks: Iterable[InspectedPeer], verdict: Verdict) -> int:
@@ -147,7 +148,8 @@ def _format_crash_counts(verdict: Verdict) -> str:
     who = (
         named if len(counts) <= MAX_CRASHED_PEERS_NAMED else f" on {pluralize(_count_peers(crashed, verdict), 'peer')}"
     )
-    return f"The journals record {pluralize(sum(counts.values()), 'crash', 'crashes')}{who}."
+    source = "What is left of the journals records" if verdict.trimmed else "The journals record"
+    return f"{source} {pluralize(sum(counts.values()), 'crash', 'crashes')}{who}."
 
 
 def _worst_incidents_and_latest_outages(incidents: Sequence[Incident]) -> list[Incident]:

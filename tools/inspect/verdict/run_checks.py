@@ -27,6 +27,7 @@ from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.text.formatting import Row
+from shardkv.tools.inspect.text.full_journals import describe_full_journals
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 from shardkv.tools.inspect.verdict import old_disk_check
 from shardkv.tools.inspect.verdict.next_steps import add_next_steps
@@ -269,6 +270,9 @@ def _make_verdict(inputs: _CheckInputs, findings: Sequence[Finding]) -> Verdict:
         findings=tuple(findings),
         incidents=collect_incidents(inputs.members, inputs.known, findings, inputs.runs),
         gaps=tuple(gap for group in inputs.groups for gap in _uncompared_ranges(group)),
+        trimmed=describe_full_journals(
+            (disk.label, [line.time_ms for line in disk.facts.journal]) for disk in inputs.all_disks if disk.facts
+        ),
     )
 
 
