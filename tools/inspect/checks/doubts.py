@@ -118,7 +118,7 @@ class AvailableDisks(PeerCache):
     @cached_property
     def _moves(self) -> _ShardMoveHistory:
         known = committed_config(self._members.groups.get(0))
-        # The disks' facts usually list all moves, which saves reading the controllers' logs.
+        # Up to this number, the facts of every release list all moves, which saves reading the controllers' logs.
         if known and 0 < known.records.current <= MAX_CONFIGS_COMPARED:
             stages = (stage for facts in self.facts_of(0) for stage in facts.stages or ())
             latest = max(self._last_change(None), *(stage.posted for stage in stages))

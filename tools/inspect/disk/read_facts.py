@@ -52,7 +52,6 @@ from shardkv.tools.inspect.disk.peer_directory import OpenPeer, PeerView, open_l
 from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry
 from shardkv.tools.inspect.disk.stored_state import controller_record, open_overlay_replayer
 from shardkv.tools.inspect.messages.commit_proof import LogShape
-from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED
 from shardkv.tools.inspect.messages.json_lines import Elected, MoveStepEvent
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -325,16 +324,12 @@ def _controller_facts(view: PeerView, applied: LogId, renewed: bool) -> Row:
             if records != (records := read()):
                 stages.append({"at": entry.id, **_decode_controller_records(records, renewed)})
         last = stages[-1]["current"]
-
-        def history(first: int) -> Iterator[PastConfig]:
-            stored = (value(config_key(num)) for num in range(max(first, 1), last + 1))
-            return (unpack_past_config(record) for record in stored if record is not None)
-
-        recent = list(history(last - MAX_CONFIGS_COMPARED))
+        stored = (value(config_key(num)) for num in range(1, last + 1))
+        history = [unpack_past_config(record) for record in stored if record is not None]
         return {
             "stages": stages,
-            "changes": list(_past_owner_changes(recent, unpack_repairs(records[2]))),
-            "change_times": _change_times(history(1), last, records[1]),
+            "changes": list(_past_owner_changes(history, unpack_repairs(records[2]))),
+            "change_times": _change_times(history, last, records[1]),
         }
 
 

@@ -19,8 +19,8 @@ EMPTY_STATE_FINDING_TEXT = (
     "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
 )
 MAX_CONFIGS_COMPARED = 256
-"""The number of most recent configurations whose moves a controller's facts list. `shard_check` checks the shard
-groups' disks against only these; `doubts` reads further back if there are more."""
+"""The number of most recent configurations whose moves a running controller of 1.1.0 or older lists in its facts.
+Other facts list all moves."""
 
 ProblemKind = Literal["crash", "log", "state", "old-log", "old-state", "two-peers"]
 """The kind of a problem that `verify` finds. "crash" can result from an ordinary crash, and the peer needs no help.
