@@ -28,6 +28,7 @@ from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.peer_traces import (
     PeerTrace,
     check_same_cluster,
+    describe_trimmed_traces,
     old_disk_traces,
     read_trace,
     readable_traces,
@@ -339,9 +340,9 @@ class Disks:
         """Return the events of ``inspect timeline`` in order: of all groups, or of group `gid`.
 
         `since` and `until` are times as for `cluster_state`. A crash is included if it may have happened between them.
-        The logger ``shardkv`` warns of disks and entries that cannot be read, and if a group's clock differed from the
-        wall clock at one of the two times. Raises `DiskError` if no peer (with `gid`, no peer of that group) can be
-        read.
+        The logger ``shardkv`` warns of disks and entries that cannot be read, of trimmed journals, and if a group's
+        clock differed from the wall clock at one of the two times. Raises `DiskError` if no peer (with `gid`, no peer
+        of that group) can be read.
         """
         gid = None if gid is None else operator.index(gid)
         with _as_disk_errors():
@@ -356,6 +357,8 @@ class Disks:
             if time_ms is not None and time != END_KEYWORD:
                 for warning in clock_warnings([self.directory], time_ms, gid):
                     logging.getLogger("shardkv").warning("shardkv: %s: %s: %s", self.directory, name, warning)
+        if trimmed := describe_trimmed_traces([*traces, *old], gid, since_ms):
+            logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, trimmed)
         found = filter_events(found, since_ms, until_ms, gid)
         return tuple(Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
 

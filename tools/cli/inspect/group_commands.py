@@ -32,6 +32,7 @@ from shardkv.tools.inspect.cluster.log_diff import DiffRange, DiffSummary, compa
 from shardkv.tools.inspect.cluster.peer_traces import (
     PeerTrace,
     check_same_cluster,
+    describe_trimmed_traces,
     old_disk_traces,
     read_trace,
     read_traces,
@@ -366,6 +367,8 @@ def timeline(
     since_ms = resolve_time_option("--since", since, directories, bound=True, last_event_ms=end_ms, gid=gid)
     until_ms = resolve_time_option("--until", until, directories, bound=True, last_event_ms=end_ms, gid=gid)
     found = filter_events(found, since_ms, until_ms, gid)
+    if trimmed := describe_trimmed_traces([*traces, *old], gid, since_ms):
+        warn(trimmed)
     worst = max(worst, EXIT_NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
         from shardkv.tools.inspect.report.verdict_page import verdict_page

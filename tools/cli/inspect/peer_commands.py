@@ -152,9 +152,10 @@ def _overview_lines(found: Row) -> Iterator[str]:
     if starts := found.get("starts"):
         crashes, last = sum(one["clean"] is False for one in starts), starts[-1]
         least = "at least " * any(one["clean"] is None for one in starts)
-        yield f"  its disk records {pluralize(len(starts), 'start')}" + f", {least}{crashes} after a crash" * bool(
-            crashes
-        )
+        recorded = pluralize(len(starts), "start")
+        if last["number"] > len(starts):  # a full journal drops its oldest lines
+            recorded = f"the last {len(starts)} of {last['number']} starts"
+        yield f"  its disk records {recorded}" + f", {least}{crashes} after a crash" * bool(crashes)
         yield f"  the last one, at {format_time(last['time_ms'])} UTC: {last['text']}"
         if count := last["snapshots_received"]:
             yield f"  after that, its leader sent it {pluralize(count, 'snapshot')}"

@@ -24,6 +24,7 @@ from shardkv.tools.inspect.messages.json_lines import (
 )
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
+from shardkv.tools.inspect.text.full_journals import describe_full_journals
 
 
 @dataclass
@@ -192,6 +193,12 @@ def _read_in_batches(
 def readable_traces(places: Iterable[Path]) -> list[PeerTrace]:
     """Return the traces of the places that can be read. The caller reports the others itself."""
     return _read_in_batches(list(places), lambda error: None)[0]
+
+
+def describe_trimmed_traces(traces: Iterable[PeerTrace], gid: int | None, since_ms: int | None) -> str:
+    """Return `describe_full_journals` for the `traces` of group `gid`, or of all groups if it is None."""
+    chosen = (trace for trace in traces if gid in (None, trace.gid))
+    return describe_full_journals(((one.name, [row["time_ms"] for row in one.journal]) for one in chosen), since_ms)
 
 
 def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:

@@ -19,7 +19,12 @@ from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces, readable_traces
-from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord, read_record
+from shardkv.tools.inspect.cluster.scenario_record import (
+    MAX_RECORD_FILE_BYTES,
+    RECORD_FILE,
+    ScenarioRecord,
+    read_record,
+)
 from shardkv.tools.inspect.history.write_activity import WriteActivity, read_activity
 from shardkv.tools.inspect.incidents.unusual_writes import mass_write_incidents
 from shardkv.tools.inspect.messages.progress import no_progress
@@ -98,6 +103,9 @@ class VerdictWithMassWrites:
         # A test's message and code may quote values.
         if record is None and len(self._paths) == 1 and not redact:
             record = read_record(self._paths[0])
+            if record is None and (self._paths[0] / RECORD_FILE).is_file():
+                why = f"cannot be read, is invalid or is larger than {MAX_RECORD_FILE_BYTES >> 20} MiB"
+                self.limits.append(f"{RECORD_FILE} {why}, so the page lacks the test's steps, faults and calls.")
         events = timeline_events(self._traces, self._old)
         if record:
             events = merge_scenario(events, record)

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import json
+from itertools import product
 from pathlib import Path
 
 import pytest
 
+from shardkv import disks
+from shardkv.config import ShardConfig
+from shardkv.ctrler.api import PastConfig
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, Change, config_key, pack_change, pack_past_config
 from shardkv.raftlog.storage import MAX_JOURNAL_LINES
+from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED
 from shardkv.tools.inspect.text.formatting import format_time
-from shardkv.wire.protocol import Put
+from shardkv.wire.protocol import Freeze, Install, Put
+from shardkv.wire.shard_copy import new_empty_shard_summary
+from tests.support.disks import fault_findings, put_current_config
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.incident_disks import write_group
-from tests.tools.inspect.peer_builder import NOON_MS, journal_record
+from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, journal_record
 
 pytestmark = pytest.mark.usefixtures("reads_in_process")
 
@@ -50,3 +58,45 @@ def test_a_journal_that_has_room_left_is_not_called_trimmed(tmp_path: Path) -> N
     write_restarted_peer(tmp_path, MAX_JOURNAL_LINES - 1)
     out = run(tmp_path)[1]
     assert "trimmed" not in out and "\nThe journals record 4 crashes" in out
+
+
+@pytest.mark.medium
+def test_the_timeline_and_info_say_that_a_journal_is_trimmed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    write_restarted_peer(tmp_path, MAX_JOURNAL_LINES + 2000)
+    code, _, err = run("timeline", tmp_path)
+    assert code == 0 and TRIMMED in err
+    assert "trimmed" not in run("timeline", tmp_path, "--group", 0)[2]
+    assert "trimmed" not in run("timeline", tmp_path, "--since", format_time(NOON_MS + 2_000_001) + " UTC")[2]
+    assert "its disk records the last 5 of 7 starts" in run("info", tmp_path / "server-1-0")[1]
+    disks.open(tmp_path).timeline()
+    assert TRIMMED in caplog.text
+
+
+@pytest.mark.medium
+def test_the_page_says_that_it_lacks_the_record_of_a_test(tmp_path: Path) -> None:
+    write_restarted_peer(tmp_path, 2)
+    page, doubt = tmp_path / "page.html", "test.json cannot be read, is invalid or is larger than 32 MiB"
+    assert run(tmp_path, "--html", page)[0] == 0 and doubt not in page.read_text()
+    (tmp_path / "test.json").write_text("{")
+    assert run(tmp_path, "--html", page)[0] == 0 and doubt in page.read_text()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_old_copy", [False, True])
+def test_a_group_from_before_a_move_is_found_however_many_changes_have_followed(
+    tmp_path: Path, is_old_copy: bool
+) -> None:
+    """Change 2 moves the only shard from group 1 to group 2. No later change moves anything."""
+    puts = []
+    for num in range(1, MAX_CONFIGS_COMPARED + 10):
+        config = ShardConfig(num, (min(num, 2),), {gid: (f"server-{gid}-0",) for gid in (1, 2)})
+        puts.append(Put(config_key(num).encode(), pack_past_config(PastConfig(config, b"", NOON_MS, NOON_MS)), 0))
+    steps = {
+        0: [*puts, Put(NEXT_CHANGE_KEY.encode(), pack_change(Change(config)), 0), put_current_config(config, 0)],
+        1: [Install(0, 1, new_empty_shard_summary(1)), *[Freeze(0, 2, 2, ("server-2-0",))] * (not is_old_copy)],
+        2: [Install(0, 2, new_empty_shard_summary(1))],
+    }
+    for gid, peer in product(steps, range(3)):
+        entries = [command(index, 2, step) for index, step in enumerate(steps[gid], 2)]
+        PeerBuilder(peer, entries, len(entries) + 1, gid=gid).write(tmp_path)
+    assert fault_findings(tmp_path) == [("old-group", ("server-1-0", "server-1-1", "server-1-2"))] * is_old_copy
