@@ -1,5 +1,5 @@
 """`python -m tests.crashes`: crash the controllers at every moment of a join, a leave, a cancelled change and a
-snapshot."""
+snapshot, and pause their leader at every moment of the first three."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.crashes.bugs import BUGS
 from tests.mutants.planting import plant
 
 CHANGES = ("join", "leave", "cancel", "snapshot")
-VICTIMS = ("leader", "follower", "all")
+KILLED = ("leader", "follower", "all")
+VICTIMS = (*KILLED, "paused")
 
 
 @click.command()
@@ -35,7 +36,8 @@ VICTIMS = ("leader", "follower", "all")
 )
 def crashes(changes: tuple[str, ...], **options: Any) -> None:
     """Crash the leader of three simulated controllers, a follower, and all three, at every named point and every
-    message of a change. The exit code is 1 if a check fails after a crash, and 3 if one fails without a crash."""
+    message of a change. With `--victims paused`, pause the leader there until it has been replaced. The exit code is 1
+    if a check fails after such a fault, and 3 if one fails without any."""
     if options["bug"]:
         plant(BUGS[options["bug"]])
     from tests.crashes.change_run import run_change
@@ -49,14 +51,21 @@ def crashes(changes: tuple[str, ...], **options: Any) -> None:
         if (options["moment"] or 0) > len(played.moments):
             raise click.BadParameter(f"the {change} has only {len(played.moments)} moments", param_hint="--moment")
     gc.freeze()  # so that the forks share these pages
+    # The snapshot has no pauses: its own steps would end them, and no controller's step is at stake there.
+    pausable = {change: its for change, its in moments.items() if change != "snapshot"}
     total: Counter[str] = Counter()
-    for change in moments:
-        if not (total["failed"] and options["first"]):
-            total += sweep(change, moments[change], **options)
+    for faults, victims, swept in (("crashes", KILLED, moments), ("pauses", ("paused",), pausable)):
+        if not (chosen := [one for one in victims if one in options["victims"]]) or not swept:
+            continue
+        ends: Counter[str] = Counter()
+        for change in swept:
+            if not ((total + ends)["failed"] and options["first"]):
+                ends += sweep(change, swept[change], **{**options, "victims": chosen})
+        possible = len(victims) * sum(map(len, swept.values()))
+        click.echo(f"{ends.total()} of {possible} {faults} played, {ends['failed']} failed")
+        total += ends
     if not total and not options["count"]:
         raise click.UsageError("no moment was chosen")
-    possible = len(VICTIMS) * sum(map(len, moments.values()))
-    click.echo(f"{total.total()} of {possible} crashes played, {total['failed']} failed")
     sys.exit(1 if total["failed"] else 0)
 
 
@@ -66,14 +75,15 @@ def sweep(change: str, moments: list[str], *, shards: int, seed: int, bug: str |
 
     numbers = [options["moment"]] if options["moment"] else range(1, len(moments) + 1, options["every"])
     numbers = [number for number in numbers if options["at"] in moments[number - 1]]
-    chosen = [Crash(victims, number) for number in numbers for victims in VICTIMS if victims in options["victims"]]
+    chosen = [Crash(victims, number) for number in numbers for victims in options["victims"]]
     ends: Counter[str] = Counter()
 
     def failed(crash: Crash, wrong: str) -> bool:
         ends["failed"] += 1
         words = ["--change", change, "--victims", crash.victims, "--moment", crash.moment, "--shards", shards]
         words += ["--seed", seed, *(["--bug", bug] if bug else [])]
-        click.echo(f"{change}, crash of {crash.victims}, {moments[crash.moment - 1]}: {wrong}")
+        fault = "pause of the leader" if crash.victims == "paused" else f"crash of {crash.victims}"
+        click.echo(f"{change}, {fault}, {moments[crash.moment - 1]}: {wrong}")
         click.echo(f"  python -m tests.crashes {shlex.join(map(str, words))}")
         return bool(options["first"])
 

@@ -1,4 +1,4 @@
-"""Steps of a change in the wrong order. While no controller crashes, each of them ends as it should."""
+"""Bugs in the steps of a change. While no controller crashes or pauses, each change ends as it should."""
 
 from tests.mutants.planting import Edit, Mutant
 
@@ -18,6 +18,11 @@ DELETE = "            tasks -= await self._do_tasks(tasks)\n"
 NOTE_FIRST = """\
             if cleanup.num < current and await self._put_cleanup(cleanup._replace(num=current), version):
                 cleanup, version = await self.read_cleanup()
+"""
+REFUSE = "        if refusal := _refusal_reply_for_action(action, event.name.lower(), shard, command.num, record):\n"
+OBEY_LATE_FREEZE = """\
+        if action is Action.STALE and type(command) is Freeze and record.state is State.SERVING:
+            action = Action.FREEZE
 """
 
 BUGS = {
@@ -43,6 +48,11 @@ BUGS = {
             "cleaned-before-delete",
             "the cleanup is noted as done before the old copies are deleted",
             (Edit("shardkv.ctrler.cleanup", DELETE, NOTE_FIRST + DELETE),),
+        ),
+        Mutant(
+            "late-freeze-obeyed",
+            "a group obeys the freeze of a replaced leader, although the shard has left and come back since",
+            (Edit("shardkv.machine.group_machine", REFUSE, OBEY_LATE_FREEZE + REFUSE),),
         ),
     )
 }

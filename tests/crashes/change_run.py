@@ -1,4 +1,4 @@
-"""One change of the configuration in a small simulated cluster, with at most one crash, and the checks after it.
+"""One change of the configuration in a small simulated cluster, with at most one crash or pause, and the checks after it.
 
 A *moment* is a controller at a named point, or the arrival of a message, request or reply that a controller has sent or
 gets. The crash comes before the controller goes on, and before the receiver sees the message.
@@ -50,7 +50,7 @@ LIMITS = NodeLimits(flush_idle_s=0.08)
 
 
 Choice = Callable[[Sequence[str]], str | None]
-"""Called with the moments so far, until it names the victims of a crash at the last one."""
+"""Called with the moments so far, until it names the victims of a crash at the last one, or says "paused"."""
 
 
 class CheckFailed(AssertionError):
@@ -100,6 +100,13 @@ class ChangeRun:
         await self.check()
         return self
 
+    def is_paused(self) -> bool:
+        return any(peer.host.paused for peer in self.controllers.peers.values())
+
+    def leaders(self) -> list[int]:
+        """A paused leader does not count."""
+        return [peer for peer in self.controllers.leaders() if not self.controllers.peers[peer].host.paused]
+
     # --- the change --------------------------------------------------------------------------------------------------
 
     async def change_with_crash(self) -> None:
@@ -141,8 +148,12 @@ class ChangeRun:
         if self.crashed.is_set():
             return
         self.moments.append(moment)
-        if (which := self.choose(self.moments)) is not None:
-            self.crashed.set()
+        if (which := self.choose(self.moments)) is None:
+            return
+        self.crashed.set()
+        if which == "paused":
+            self.controllers.peers[self.leader].host._pause_at_point()
+        else:
             kill_all(self.controllers, self.victims(which, moment), f"it was killed at {moment}")
 
     def victims(self, which: str, moment: str) -> list[int]:
@@ -199,7 +210,7 @@ class ChangeRun:
 
     def is_over(self) -> bool:
         """Whether all controllers run, and a leader that has applied its whole log has nothing left to do."""
-        peers, leaders = self.controllers.peers, self.controllers.leaders()
+        peers, leaders = self.controllers.peers, self.leaders()
         if len(peers) < len(self.controllers.names) or len(leaders) != 1:
             return False
         leader = peers[leaders[0]]
@@ -222,7 +233,8 @@ class ChangeRun:
     async def check(self) -> None:
         if not self.crashed.is_set():
             require(self.told == ("Refused" if self.change == "cancel" else "OK"), f"the caller is told {self.told}")
-        await self.check_recovered()
+        if not self.is_paused():
+            await self.check_recovered()
         now = await self.control.query()
         ends = {"OK": self.goal, "Refused": self.goal.keeping(self.old, set(range(self.shards))), "": self.old}
         outcome = "Refused" if self.change == "cancel" else "OK"
@@ -245,6 +257,42 @@ class ChangeRun:
         await self.check_keys(now)
         if now != self.old:
             require((again := await self.ask(END_S)) == outcome, f"the same request again is told {again}")
+        if self.is_paused():
+            await self.check_waking(await self.move_all_away_and_back(now))
+
+    async def move_all_away_and_back(self, config: ShardConfig) -> ShardConfig:
+        """Make later changes, after which each shard is where the paused leader last saw it. A late step can do harm
+        only there."""
+        if 2 not in config.groups:
+            await self.control.join({2: self.cluster.group(2)._addresses}, deadline_s=END_S)
+        for shard, home in enumerate(self.old.shards):
+            for gid in (3 - home, home):
+                await self.control.move(shard, gid, deadline_s=END_S)
+            await self.write(shard)
+        await self.until(self.is_over, "the successor's changes or their cleanup do not end")
+        return self.in_force()
+
+    async def check_waking(self, config: ShardConfig) -> None:
+        """The old leader wakes up with a query waiting for it, and later leads again."""
+        old_leader = self.controllers.peers[self.leader]
+        self.world.net.later(0.05, old_leader.host.resume)
+        with suppress(Unavailable):
+            told = await self.cluster.controller_client(peer=old_leader.host.name).query(deadline_s=0.1)
+            require(told == config, f"after configuration {config.num}, the old leader answers with {told.num}")
+        await trio.sleep(PATIENCE_S)  # for its late requests to arrive
+        await self.check_keys(config)
+        while (leader := await self.controllers.wait_leader()) != self.leader:
+            node = self.controllers.peers[leader].node
+            node.core.transfer(self.leader, node.clock())
+            await trio.sleep(0.1)
+        try:
+            num = await self.control.move(0, 3 - config.shards[0], deadline_s=END_S)
+        except Maybe:
+            raise CheckFailed("the old leader leads again, and does not end a move") from None
+        require(num == config.num + 1, f"after configuration {config.num}, the old leader makes {num}")
+        await self.until(self.is_over, "the old leader's cleanup does not end")
+        await self.check_recovered()
+        await self.check_keys(self.in_force())
 
     async def check_recovered(self) -> None:
         """All controllers lose their memory once more, and come back with the configuration that was in force."""
@@ -259,7 +307,7 @@ class ChangeRun:
         )
 
     def in_force(self) -> ShardConfig:
-        return self.configurations()[self.controllers.leaders()[0]]
+        return self.configurations()[self.leaders()[0]]
 
     def configurations(self) -> dict[int, ShardConfig]:
         servers = {peer: alive.server for peer, alive in self.controllers.peers.items() if alive.server is not None}

@@ -18,7 +18,7 @@ HANG_S = 60
 
 
 class Crash(NamedTuple):
-    """Who is killed, and the number of the moment, from 1."""
+    """Who is killed, or "paused" for a pause of the leader, and the number of the moment, from 1."""
 
     victims: str
     moment: int

@@ -1,4 +1,4 @@
-"""The controllers survive a crash at every moment of a change, and the sweep finds steps in the wrong order."""
+"""The controllers survive a crash or a pause at every moment of a change, and the sweep finds planted bugs."""
 
 import re
 import subprocess
@@ -31,7 +31,7 @@ def counted(said: str) -> dict[str, tuple[int, int]]:
 
 @pytest.mark.slow
 def test_a_leave_survives_a_crash_at_every_moment() -> None:
-    said = crashes("--change", "leave")
+    said = crashes("--change", "leave", "--victims", "leader", "--victims", "follower", "--victims", "all")
     assert re.search(rf"^{3 * sum(counted(said)['leave'])} of \d+ crashes played, 0 failed$", said, re.MULTILINE), said
     assert "; Maybe " in said and "; OK " in said
 
@@ -51,13 +51,18 @@ def test_those_moments_have_each_point_that_a_healthy_disk_can_reach(shardkv_sim
 
 @pytest.mark.slow
 def test_the_pages_have_the_counts_and_a_sample_of_each_change_passes() -> None:
-    counts = counted(crashes("--every", "100"))
+    counts = counted(said := crashes("--every", "100"))
+    assert re.search(r"^[1-9]\d* of \d+ pauses played, 0 failed$", said, re.MULTILINE), said
     assert list(counts) == ["join", "leave", "cancel", "snapshot"]
-    rows = "".join(f"| {change} | {one} | {two} | {3 * (one + two)} |\n" for change, (one, two) in counts.items())
+    pauses = {change: 0 if change == "snapshot" else sum(its) for change, its in counts.items()}
+    rows = "".join(
+        f"| {change} | {one} | {two} | {3 * (one + two)} | {pauses[change]} |\n"
+        for change, (one, two) in counts.items()
+    )
     assert rows in (ROOT / "docs/internals/crash-tests.md").read_text(), (
         f"docs/internals/crash-tests.md must have:\n{rows}"
     )
-    total = f"{3 * sum(map(sum, counts.values())):,} crashes"
+    total = f"{3 * sum(map(sum, counts.values())):,} crashes and {sum(pauses.values()):,} pauses"
     assert total in (ROOT / "docs/internals/crash-tests.md").read_text(), (
         f"docs/internals/crash-tests.md must say {total}"
     )
@@ -66,8 +71,10 @@ def test_the_pages_have_the_counts_and_a_sample_of_each_change_passes() -> None:
 @pytest.mark.system
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_every_change_survives_a_crash_at_every_moment() -> None:
-    assert re.search(r"^(\d+) of \1 crashes played, 0 failed$", crashes(), re.MULTILINE)
+def test_every_change_survives_a_crash_and_a_pause_at_every_moment() -> None:
+    said = crashes()
+    for faults in ("crashes", "pauses"):
+        assert re.search(rf"^(\d+) of \1 {faults} played, 0 failed$", said, re.MULTILINE), said
 
 
 @pytest.mark.slow
@@ -81,9 +88,16 @@ def test_every_change_survives_a_crash_at_every_moment() -> None:
 )
 def test_steps_in_the_wrong_order_are_found_only_by_a_crash(bug: str, at: str, wrong: str) -> None:
     """Exit code 1 says that all changes have passed without a crash."""
-    assert len(BUGS) == 3
+    assert len(BUGS) == 4
     said = crashes("--bug", bug, "--victims", "all", "--at", at, "--first", code=1)
     assert wrong in said and f"--seed 1 --bug {bug}\n" in said
+
+
+@pytest.mark.slow
+def test_a_late_freeze_is_found_only_by_a_pause() -> None:
+    said = crashes("--bug", "late-freeze-obeyed", "--change", "leave", "--at", "move.freeze.begin", code=1)
+    assert re.search(r"^6 of \d+ crashes played, 0 failed$", said, re.MULTILINE), said
+    assert re.search(r"^2 of \d+ pauses played, 2 failed$", said, re.MULTILINE) and "'frozen'" in said, said
 
 
 @pytest.mark.medium

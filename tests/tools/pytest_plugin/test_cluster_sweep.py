@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Awaitable, Callable
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.testing import SimCluster, Simulation, SimWorld, settle, start_cluster, start_group
 from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
+from tests.support.pages import ROOT
 from tests.tools.installed import Install
 
 
@@ -124,6 +126,83 @@ def test_a_run_that_differs_before_its_crash_does_not_count() -> None:
     assert "not deterministic" in sweep.problem and sweep.summary() == "no crash was tried"
 
 
+def paused(body: Callable[[SimCluster], Awaitable[None]], *points: str, **options: Any) -> PointSweep:
+    """Sweep a leave with pauses of the three controllers. `body` is the rest of the test."""
+
+    async def main(world: SimWorld) -> None:
+        cluster = await start_cluster(world, replicas=1, shards=2)
+        await cluster.controller_client().leave([2])
+        await body(cluster)
+
+    def test(run: PointSweepRun) -> RunOutcome:
+        with run.watching():
+            Simulation(1, 60)(main)
+        return RunOutcome()
+
+    (sweep := PointSweep([0], points, kinds=["pause"], **options)).run(test)
+    return sweep
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("down_s", "sleep_s", "woke", "ended"),
+    [(None, 6, 2, 0), (None, 0, 0, 2), (0.01, 6, 0, 0)],
+    ids=["woken", "ended too early", "not replaced"],
+)
+def test_the_summary_counts_the_replaced_leaders_that_woke(
+    down_s: float | None, sleep_s: float, woke: int, ended: int
+) -> None:
+    sweep = paused(lambda cluster: trio.sleep(sleep_s), "move.freeze.*", down_s=down_s)
+    assert (summary := sweep.summary()).startswith("2 of 2 pauses of group 0") and not sweep.problem
+    assert f"in {woke} of 2 pauses another peer took over and the paused one then woke; {ended} ended during" in summary
+    assert ("remark: " in summary) == (not woke)
+
+
+@pytest.mark.medium
+def test_a_resume_by_the_test_counts_and_the_sweep_ends_no_pause_of_the_test() -> None:
+    async def pause_all(cluster: SimCluster) -> None:
+        for name in cluster.addresses(0):
+            cluster.pause(name)
+        await trio.sleep(6)
+        assert not cluster._running(0)
+
+    assert "in 1 of 1 pauses" in paused(settle, "move.freeze.done").summary()
+    assert "in 0 of 1 pauses" in paused(pause_all, "move.freeze.done").summary()
+
+
+@pytest.mark.medium
+def test_pauses_in_a_start_are_skipped_and_counted() -> None:
+    sweep = PointSweep(["server-1-2"], ["start.done"], kinds=["kill", "pause"])
+    assert list(swept(sweep, restart_twice)) == ["None", "server-1-2:start.done:1", "server-1-2:start.done:2"]
+    assert "; 2 more skipped, because a simulated peer cannot pause while it starts" in sweep.summary()
+    swept(sweep := PointSweep(["server-1-2"], ["start.done"], kinds=["pause"]), restart_twice)
+    assert sweep.problem.startswith("No pause can be tried: a simulated peer starts in one step")
+
+
+@pytest.mark.slow
+def test_the_manuals_sweep_finds_a_late_freeze_and_its_command_reproduces_it(
+    installed: Install, tmp_path: Path
+) -> None:
+    def pytest_says(*words: str) -> str:
+        return installed.run(installed.python, "-m", "pytest", *words, cwd=tmp_path).stdout
+
+    page = (ROOT / "docs/testing/crash-points.md").read_text(encoding="utf-8")
+    (tmp_path / "test_page.py").write_text("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)))
+    (tmp_path / "conftest.py").write_text(OBEY_LATE_FREEZES)
+    said = pytest_says("-k", "[sim]")
+    assert "1 failed, 1 passed" in said and "8 of 8 crashes and pauses" in said and "in 4 of 4 pauses" in said, said
+    said = pytest_says(*shlex.split(re.findall(r"pytest (.* --sim-crash \S+:move.freeze.begin:1:pause)\n", said)[0]))
+    assert "is paused at move.freeze.begin" in said and "is resumed" in said and "1 failed" in said, said
+
+
+OBEY_LATE_FREEZES = f"""
+import sys
+sys.path.append({str(ROOT)!r})
+from tests.crashes.bugs import BUGS
+from tests.mutants.planting import plant
+plant(BUGS["late-freeze-obeyed"])
+"""
+
 TESTS = """
 import pytest
 from shardkv import Maybe
@@ -154,6 +233,9 @@ async def test_stacked(world): ...
 @sweep(point="reply")
 async def test_typo(world): ...
 
+@sweep(kinds=["kill", "crash"])
+async def test_unknown_kind(world): ...
+
 @sweep
 @pytest.mark.sim_sweep
 async def test_both(world): ...
@@ -167,10 +249,11 @@ def test_the_marker_finds_a_blind_retry_and_its_command_reproduces_it(installed:
 
     (tmp_path / "test_mine.py").write_text(TESTS)
     said = pytest_says("--strict-markers")
-    assert "6 failed, 1 passed" in said, said
+    assert "7 failed, 1 passed" in said, said
     assert re.search(r"test_add\[patient\]: (\d+) of \1 crashes of group 1", said), said
     for problem in ("starts no simulated cluster", "needs the fixture", "Write the marker like", "cannot be combined"):
         assert problem in said
+    assert re.search(r"_ test_unknown_kind _+\nWrite the marker like", said), said
     assert "takes one sim_cluster_sweep" in said
     words = shlex.split(re.findall(r"pytest (.* --sim-crash \S+:group)\n", said)[0])
     said = pytest_says(*words)
