@@ -71,6 +71,9 @@ from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.protocol import CONTROLLER_METHOD_NUMBERS, Method
 from shardkv.wire.replies import code_in, reason_in
 
+LATE_REQUEST_HEAD_START_S = 0.1
+"""The time that a resumed controller gets for the call at which it was paused. It allows for a new connection."""
+
 
 @dataclass(slots=True)
 class SimController:
@@ -93,6 +96,10 @@ class _PausableGroupCaller(GroupCaller):
         """See `GroupCaller.call`."""
         if self.host._is_muted:
             await self.host.resumed()
+            # The request races with the news of a new leader, which cancels this call. Stage the worse outcome: the
+            # request wins. Repeating a call is always allowed.
+            with trio.CancelScope(deadline=trio.current_time() + LATE_REQUEST_HEAD_START_S, shield=True):
+                return await super().call(*args, **options)
         return await super().call(*args, **options)
 
 
