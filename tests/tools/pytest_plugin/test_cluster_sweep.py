@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,8 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.testing import SimCluster, Simulation, SimWorld, settle, start_cluster, start_group
-from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep, PointSweepRun
+from shardkv.testing import SimCluster, Simulation, SimWorld, World, settle, start_cluster, start_group
+from shardkv.tools.testkit.sim_cluster.point_sweep import PlannedCrash, PointSweep, PointSweepRun
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 from tests.support.pages import ROOT
 from tests.tools.installed import Install
@@ -168,6 +169,32 @@ def test_a_resume_by_the_test_counts_and_the_sweep_ends_no_pause_of_the_test() -
 
     assert "in 1 of 1 pauses" in paused(settle, "move.freeze.done").summary()
     assert "in 0 of 1 pauses" in paused(pause_all, "move.freeze.done").summary()
+
+
+@pytest.mark.medium
+def test_the_end_of_a_world_does_not_count_as_a_wake() -> None:
+    async def main(world: World) -> None:
+        await (await start_cluster(world, replicas=1, shards=2)).controller_client().leave([2])
+
+    def test(run: PointSweepRun) -> RunOutcome:
+        with closing(World(1)) as world, run.watching():
+            world.run(main, world)
+        return RunOutcome()
+
+    (sweep := PointSweep([0], ["move.freeze.done"], kinds=["pause"])).run(test)
+    assert "in 0 of 1 pauses" in sweep.summary() and "; 1 ended during the pause" in sweep.summary()
+
+
+@pytest.mark.slow
+def test_a_churn_waits_for_a_peer_that_the_sweep_has_paused() -> None:
+    async def main(world: SimWorld) -> None:
+        cluster = await start_cluster(world, replicas=1, shards=2)
+        await cluster.controller_client().leave([2])
+        assert len(cluster._running(0)) == 2
+        assert "crash of all" in await cluster.churn(0)
+
+    with PointSweepRun(PlannedCrash.parse("server-0-0:move.freeze.done:1:pause")).watching():
+        Simulation(1, 600)(main)
 
 
 @pytest.mark.medium

@@ -176,12 +176,13 @@ class Cluster(ABC):
             raise WrongCall("a churn needs a running cluster with controllers and the key/value service")
         if self._is_kvsrv(gid):
             raise WrongCall(f"a churn needs a Raft group, but group {gid} is a kvsrv: churn a shard group instead")
-        # Peers that a sweep has crashed come back by themselves.
+        # Peers that a sweep has crashed or paused come back by themselves.
         down, by_a_sweep = (
             self._down(),
             {*map(format_crashed_by_sweep_reason, crash_point_descriptions())},
         )
         peers = [name for name in self.addresses(gid) if down.get(name) not in by_a_sweep]
+        peers = [name for name in peers if not (self._state(name) == "paused" and self._faults.has_call(name, "sweep"))]
         if faults := ["another churn runs"] if self._churns else self._active_faults(peers):
             raise WrongCall(f"a churn needs a group without other faults, but {', '.join(faults)}")
         self._cut(self._cuts)  # real peers that cannot be cut off refuse now, and not in the middle
@@ -712,7 +713,8 @@ class Cluster(ABC):
     async def add_peer(self, gid: int, limit_s: float = CLUSTER_START_TIMEOUT_S) -> str:
         """Add a new peer to a group and start it, as `shardkv peer add` does. Wait until it has become a voter, and
         return its name. The new peer gets the group's next number, never that of an earlier peer. If it crashes at a
-        point that `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`."""
+        point that `crash_at` has set, the call returns at once, and the peer becomes a voter after its next `start`. The
+        same holds for `pause_at` and `resume`."""
         __tracebackhide__ = True
         self._check_group_exists(gid)
         with self._injecting_fault("add_peer", detail=f"to group {gid}") as index:

@@ -129,7 +129,7 @@ class PointSweepRun:
 
     def _on_point_reached(self, group: SimGroup, peer: int, point: str) -> None:
         world, name = group._world, group.names[peer]
-        if self._crashed or world._nursery.cancel_scope.cancel_called:  # the test has ended
+        if self._crashed or world._is_over():
             return
         self._counts[name, point] += 1
         self.visits.append(visit := PointVisit(name, point, self._counts[name, point], group._gid, world.now()))
@@ -137,7 +137,7 @@ class PointSweepRun:
             return
         self._crashed = True
         world.note(line := f"the sweep: {self.crash.describe()}")
-        world._faults.add("sweep", line)
+        world._faults.add("sweep", line, *([name] if self.crash.is_pause else []))
         if self.crash.is_pause:
             self._pause(group, peer)
             return
@@ -153,12 +153,14 @@ class PointSweepRun:
         was_paused = host.paused  # by the test: the disk of a paused peer still finishes its write
 
         def on_resume() -> None:
+            if world._is_over():
+                return
             self.is_still_paused = False
             terms = (group.peers[leader].node.core.state.term for leader in group.leaders())
             self.woke_replaced = was_leader and any(later > term for later in terms)
 
         def end_pause() -> None:
-            if not self.is_still_paused or world._nursery.cancel_scope.cancel_called:
+            if not self.is_still_paused or world._is_over():
                 return
             self.is_still_paused = False
             # A pause of the test's own lasts until the test ends it.
@@ -174,7 +176,7 @@ class PointSweepRun:
         world.net.later(self._down_s, end_pause)
 
     def _restart(self, group: SimGroup) -> None:
-        if (peers := self.still_down()) and not group._world._nursery.cancel_scope.cancel_called:
+        if (peers := self.still_down()) and not group._world._is_over():
             for peer in peers:  # this start is not the test's, so a changed copy of the disk is no mistake
                 group._world._changed_copies(group.names[peer])
             group.start(*peers)

@@ -191,6 +191,10 @@ class SimWorld:
         else:
             self._after_start.append(act)
 
+    def _is_over(self) -> bool:
+        """Return whether the test has ended, so that whatever still happens is the world's teardown."""
+        return self._nursery.cancel_scope.cancel_called
+
     def _format_down_peers(self, limit_s: float) -> list[str]:
         """Return the first lines of a failed test's report: the peers that are down, and a hint if `limit_s` ran out
         and a client had no deadline."""

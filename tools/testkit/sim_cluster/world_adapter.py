@@ -104,6 +104,10 @@ class WorldAdapter(SimWorld):
         finally:
             self._tcp_world.net.mend(new)
 
+    def _is_over(self) -> bool:
+        # A `World` resumes its hosts before it cancels them.
+        return super()._is_over() or self._tcp_world._at_end is not None
+
     def _machine(self, name: str) -> Host:
         host = self.net.hosts[name]
         assert isinstance(host, TcpHost)
