@@ -172,6 +172,18 @@ async def test_a_real_peer_stops_exactly_at_its_point_also_while_it_starts(tmp_p
 
 @pytest.mark.process
 @pytest.mark.slow
+async def test_the_disks_are_judged_while_a_peer_is_paused_inside_a_transaction(tmp_path: Path) -> None:
+    async with ProcessCluster(tmp_path / "cluster", **ONE) as cluster:
+        await cluster.kill(SERVER)
+        async with cluster.pause_at(SERVER, "save.commit"):
+            await cluster.start(SERVER)
+        with trio.fail_after(60):
+            verdict = await trio.to_thread.run_sync((await cluster.disks()).verdict, abandon_on_cancel=True)
+        assert [finding for finding in verdict.findings if finding.severity == "fault"] == []
+
+
+@pytest.mark.process
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["fails", "is cancelled"])
 async def test_a_test_that_ends_during_a_pause_leaves_no_process(tmp_path: Path, ending: str) -> None:
     folder = tmp_path / "cluster"
