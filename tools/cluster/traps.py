@@ -90,7 +90,8 @@ async def armed_trap(local: LocalCluster, trap: ProcessTrap, traps: list[Process
     it too. Raises `ClusterError`."""
     traps.append(trap)
     try:
-        await _send_failpoint(local, trap, trap.setting)
+        with trio.CancelScope(shield=True):  # a cancelled request could set the failpoint, and nobody would remove it
+            await _send_failpoint(local, trap, trap.setting)
         try:
             yield trap
         finally:

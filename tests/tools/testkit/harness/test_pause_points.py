@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from shardkv.testing import Cluster, ClusterError, ProcessCluster, SimCluster, Simulation, World, start_cluster
+from shardkv.tools.cluster import traps
 from shardkv.tools.testkit.harness.scenario import annotate_steps
 from shardkv.tools.testkit.harness.watchdog import find_peer_processes
 from shardkv.tools.testkit.sim_cluster.crash_points import watch_named_points
@@ -180,6 +181,25 @@ async def test_the_disks_are_judged_while_a_peer_is_paused_inside_a_transaction(
         with trio.fail_after(60):
             verdict = await trio.to_thread.run_sync((await cluster.disks()).verdict, abandon_on_cancel=True)
         assert [finding for finding in verdict.findings if finding.severity == "fault"] == []
+
+
+@pytest.mark.process
+@pytest.mark.slow
+async def test_a_block_that_is_cancelled_while_it_begins_leaves_no_trap(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def set_and_cancel(*args: Any, real: Any = traps.set_and_list_failpoints) -> None:
+        await real(*args)
+        scope.cancel()
+        await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(traps, "set_and_list_failpoints", set_and_cancel)
+    async with ProcessCluster(tmp_path / "cluster", **ONE) as cluster, cluster.client(deadline_s=30) as kv:
+        with trio.CancelScope() as scope:
+            async with cluster.pause_at(SERVER, "reply"):
+                await trio.sleep_forever()
+        await kv.put("key", b"value")
+        assert cluster._state(SERVER) == "running"
 
 
 @pytest.mark.process
