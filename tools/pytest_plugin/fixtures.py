@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.pytest_plugin.items import (
+    UNCOLLECTED_ATTR,
     PageSubject,
     format_repro_hint,
     real_or_sim_case,
@@ -22,6 +23,7 @@ from shardkv.tools.pytest_plugin.items import (
     why_shardkv_both_is_unusable,
 )
 from shardkv.tools.pytest_plugin.options import option_value, selected_seeds
+from shardkv.tools.pytest_plugin.private_names import UnknownPytest, using_private_names
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
@@ -48,7 +50,7 @@ def shardkv_seed(request: pytest.FixtureRequest) -> int:
 @pytest.fixture
 def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[Simulation]:
     """`shardkv_sim(body)` runs `await body(world)` in a simulated world. For tests without `async`."""
-    _require_supported_trio_version()
+    _require_supported_versions(request.node)
     from shardkv.tools.testkit.sim_cluster.world import Simulation
 
     if inspect.iscoroutinefunction(request.function):
@@ -104,9 +106,10 @@ def shardkv_both(
     """Runs an `async def` test on real processes and in a simulation:
     `async with shardkv_both(groups=1) as cluster`."""
     item, state = request.node, state_of(request.node)
+    _require_supported_versions(item)
     if why := why_shardkv_both_is_unusable(item):
         pytest.fail(why, False)
-    _require_supported_trio_version()
+    state.instance = request.instance
     _preload_fork_server(real_or_sim_case(item).kind)
     from shardkv.tools.testkit.sim_cluster.both import ClusterFactory
 
@@ -139,8 +142,10 @@ def shardkv_both(
 @pytest.fixture
 def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     """A simulated network. An `async def` test with this fixture runs in it; in a `def` test call `world.run(main)`."""
-    _require_supported_trio_version()
     item = request.node
+    _require_supported_versions(item)
+    if why := getattr(item.parent, UNCOLLECTED_ATTR, {}).get(getattr(item, "originalname", "")):
+        pytest.fail(why, False)  # pytest would skip the test, or another plugin would run it outside of the world
     with closing(_new_world(item, shardkv_seed)) as made:
         state_of(item).notes.append(
             lambda: [*_down_peer_report_lines(made), *made.report(), format_repro_hint(item, shardkv_seed)]
@@ -205,14 +210,17 @@ def _fault_plan_from_marker(item: pytest.Item) -> Plan | None:
     return Plan(tuple(Fault(*fault) for fault in marker.args[1:]), tuple(marker.kwargs.get("off", ())))
 
 
-def _require_supported_trio_version() -> None:
-    """Fail the test with one line if this release of Trio cannot be simulated. Call it before importing a simulator."""
+def _require_supported_versions(item: Any) -> None:
+    """Fail a simulated test with one line if this release of Trio cannot be simulated, or if this release of pytest
+    does not show its fixtures. Call it before importing a simulator."""
     from shardkv.tools.common.scheduler import UnknownTrio, seeded_scheduler
 
     try:
+        with using_private_names():  # without them, the test would silently lose its seeds and its sweep
+            _ = item._fixtureinfo.name2fixturedefs, item._fixtureinfo.argnames
         with seeded_scheduler(0):
             pass
-    except UnknownTrio as error:
+    except (UnknownPytest, UnknownTrio) as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
 
 

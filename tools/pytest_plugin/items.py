@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
 FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
+UNCOLLECTED_ATTR = "_shardkv_uncollected"
+"""The attribute of a module's or class's node that says, for each name of a test, why it cannot run in a world."""
 PYTHON_HASH_SEED = os.environ.get("PYTHONHASHSEED", "").replace("random", "")
 """This process's PYTHONHASHSEED, which determines the order of sets. It is empty if the seed is random."""
 
@@ -84,6 +86,8 @@ class ItemState:
     """The test's simulated world, once it has been created."""
     factory: ClusterFactory | None = None
     """The value of the test's `shardkv_both` fixture."""
+    instance: object = None
+    """The `self` of a `shardkv_both` test in a class."""
     plan: tuple[Plan, float] | None = None
     """A fault plan and a time limit that override the test's own in the next run."""
     sweep_run: SweepRun | None = None

@@ -10,7 +10,8 @@ from __future__ import annotations
 import ast
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,8 +19,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.shell import command
-from shardkv.tools.pytest_plugin.items import file_of, state_of, uses_fixture
+from shardkv.tools.pytest_plugin.items import SweepVerdict, file_of, state_of, uses_fixture
 from shardkv.tools.pytest_plugin.options import option_value
+from shardkv.tools.pytest_plugin.private_names import UnknownPytest, using_private_names
 from shardkv.tools.pytest_plugin.story import add_to_story
 from shardkv.tools.pytest_plugin.world_fixture import runs_in_world
 
@@ -36,20 +38,21 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     fails."""
     if not option_value(item.config, "--shrink") or not uses_fixture(item, "world"):
         return None
+    try:
+        with using_private_names():
+            from _pytest.runner import runtestprotocol  # only `--shrink` may depend on it
+    except UnknownPytest as error:
+        state_of(item).verdict = SweepVerdict("not shrunk", str(error))
+        return None
+    run_unreported = partial(runtestprotocol, item, log=False, nextitem=nextitem)
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    reports = _run_unreported(item, nextitem)
+    reports = run_unreported()
     if (failure := _failure_location(reports)) is not None and isinstance(item, pytest.Function):
-        reports = _shrink(item, nextitem, reports, failure)
+        reports = _shrink(item, run_unreported, reports, failure)
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
-
-
-def _run_unreported(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
-    from _pytest.runner import runtestprotocol  # a private name: only `--shrink` may depend on it
-
-    return runtestprotocol(item, log=False, nextitem=nextitem)
 
 
 def _failure_location(reports: list[pytest.TestReport]) -> tuple[Any, ...] | None:
@@ -63,7 +66,10 @@ def _failure_location(reports: list[pytest.TestReport]) -> tuple[Any, ...] | Non
 
 
 def _shrink(
-    item: pytest.Function, nextitem: pytest.Item | None, reports: list[pytest.TestReport], failure: tuple[Any, ...]
+    item: pytest.Function,
+    run_unreported: Callable[[], list[pytest.TestReport]],
+    reports: list[pytest.TestReport],
+    failure: tuple[Any, ...],
 ) -> list[pytest.TestReport]:
     """Search for the smallest world with the same `failure`, and return that run's reports with a note on where the new
     test was written. Return the original `reports` if the failure cannot be shrunk."""
@@ -93,7 +99,7 @@ def _shrink(
             return False
         if plan not in tried:
             state.plan = plan, limit_s
-            tried[plan] = _run_unreported(item, nextitem)
+            tried[plan] = run_unreported()
         return _failure_location(tried[plan]) == failure
 
     drawn = Plan(tuple(world.faults))

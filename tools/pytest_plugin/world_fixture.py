@@ -23,13 +23,21 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin.items import is_plugin_fixture, repro_argv, state_if_any, state_of, uses_fixture
+from shardkv.tools.pytest_plugin.items import (
+    UNCOLLECTED_ATTR,
+    is_plugin_fixture,
+    repro_argv,
+    state_if_any,
+    state_of,
+    uses_fixture,
+)
 from shardkv.tools.pytest_plugin.options import (
     CHILD_PYTEST_ROLE_ENV_VAR,
     RERUN_FAULT_FREE_ENV_VAR,
     option_value,
     shardkv_prefixed_option_name,
 )
+from shardkv.tools.pytest_plugin.private_names import UnknownPytest, using_private_names
 from shardkv.tools.pytest_plugin.real_and_sim import REMARKS_REPORT_ATTR
 
 if TYPE_CHECKING:
@@ -49,13 +57,19 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
     """Collect a test that runs in a world as one without `async`."""
     if not inspect.iscoroutinefunction(obj) or not collector.istestfunction(obj, name):
         return None
-    if not _may_use_world_fixture(collector, obj):
+    try:
+        with using_private_names():
+            generate_items = collector._genfunctions
+            if not _may_use_world_fixture(collector, obj):
+                return None
+    except UnknownPytest as error:  # the test may be none of ours, so only the fixture `world` fails it
+        vars(collector).setdefault(UNCOLLECTED_ATTR, {})[name] = str(error)
         return None
     owner = collector.cls or collector.obj  # pytest 6 collects methods from an object that it throws away
     own = vars(owner).get(name)
     plain = _as_sync_function(obj)
     setattr(owner, name, plain)  # from where pytest takes it when the test runs
-    items = list(collector._genfunctions(name, plain))
+    items = list(generate_items(name, plain))
     if all(uses_fixture(item, "world") for item in items):
         _skip_asyncio_duplicates(items)
         return items
@@ -102,11 +116,8 @@ def _has_asyncio_host(item: pytest.Function) -> bool:
 
 
 def _may_use_world_fixture(collector: Any, test: object) -> bool:
-    try:
-        info = collector.session._fixturemanager.getfixtureinfo(collector, test, collector.cls)
-        found = info.name2fixturedefs.get("world")
-    except (AttributeError, TypeError):  # a pytest with other private names must still run the tests of others
-        return False
+    info = collector.session._fixturemanager.getfixtureinfo(collector, test, collector.cls)
+    found = info.name2fixturedefs.get("world")
     return bool(found) and is_plugin_fixture(found[-1])
 
 
