@@ -23,9 +23,11 @@ from shardkv.tools.pytest_plugin.items import (
     why_shardkv_both_is_unusable,
 )
 from shardkv.tools.pytest_plugin.options import seeds_to_parametrize
+from shardkv.tools.pytest_plugin.private_names import UnknownPytest
 from shardkv.tools.pytest_plugin.replay import holding_subtest_reports, repeat_discarded_call
 from shardkv.tools.pytest_plugin.trio_fixtures import (
     ClusterStartWatcher,
+    further_fixtures,
     left_out_fixtures,
     patch_pytest_trio,
     watch_pytest_trio_failures,
@@ -35,7 +37,7 @@ REMARKS_REPORT_ATTR = "shardkv_remarks"
 """The remarks about a test are stored in this attribute of its pytest report. Unlike the test's state, the report also
 comes back from other processes, as with xdist."""
 FIXTURE_REMARKS_REPORT_ATTR = "shardkv_fixture_remarks"
-"""The report attribute for remarks about fixtures that did not run, as pairs of the fixture's source location and its
+"""The report attribute for remarks about fixtures that were left out, as pairs of the fixture's source location and its
 remark. An `autouse` fixture reaches many tests, so the summary prints each pair only once."""
 
 
@@ -106,14 +108,21 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
 
 
 def _fixture_remarks(item: pytest.Item) -> list[list[str]]:
-    """Return the place and the remark of each fixture that has not run. The place tells fixtures of one name apart."""
+    """Return the place and the remark of each fixture that was left out. The place tells fixtures of one name apart."""
+    try:
+        left_out = left_out_fixtures(item)
+    except UnknownPytest as error:  # a test that needs the list for more than a remark has failed already
+        return [["", f"it was not checked that all fixtures have run: {error}"]]
     remarks = []
-    for name, placeholder, obstacle in left_out_fixtures(item):
+    for name, placeholder, obstacle in left_out:
         if obstacle:
             function = inspect.unwrap(placeholder._func)
             code = getattr(function, "__code__", None)
             place = name if code is None else f"{code.co_filename}:{code.co_firstlineno}"
-            remarks.append([place, f"the fixture `{name}` has not run: {obstacle}"])
+            if name in state_of(item).fixtures_with_second_cluster:  # the discarded run had it
+                remarks.append([place, f"repeated without the fixture `{name}`: {obstacle}"])
+            else:
+                remarks.append([place, f"the fixture `{name}` has not run: {obstacle}"])
     return remarks
 
 
@@ -163,7 +172,10 @@ def _run_real_or_simulated(item: Any, main: Any, *, clock: Any, instruments: Any
     factory, error = state_of(item).factory, None
     assert factory is not None
     factory._test_is_running = True
-    further = {fixture.name: fixture.placeholder for fixture in left_out_fixtures(item) if not fixture.obstacle}
+    # pytest 7 takes `request.instance` from the test's method, which pytest-trio has replaced with a plain function.
+    if item.instance is not state_of(item).instance:
+        item.obj.__self__ = state_of(item).instance
+    further = further_fixtures(item)
     if further:  # the test's own text does not show them, and they may be why it fails
         state_of(item).notes.insert(0, lambda: [f"fixtures from autouse or usefixtures: {', '.join(further)}"])
     try:

@@ -14,7 +14,8 @@ import pytest
 
 from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
 from shardkv.tools.pytest_plugin.items import state_of
-from shardkv.tools.pytest_plugin.trio_fixtures import left_out_fixtures
+from shardkv.tools.pytest_plugin.private_names import UnknownPytest, using_private_names
+from shardkv.tools.pytest_plugin.trio_fixtures import further_fixtures
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep
@@ -26,9 +27,12 @@ def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pyt
     that.
 
     Counts the run in `progress`. Returns how it ended, and the report of the phase that failed or was skipped.
+    Raises `UnknownPytest` before the run.
     """
-    from _pytest.runner import CallInfo
+    with using_private_names():
+        from _pytest.runner import CallInfo
 
+        _ = item._initrequest, item._report_sections  # after the run, it would be too late for an ordinary one
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_pytest_timeout
 
     state, result, properties = state_of(item), RunOutcome(), list(item.user_properties)
@@ -63,7 +67,7 @@ def holding_subtest_reports(item: Any) -> Iterator[list[BaseException]]:
     swallowed: list[BaseException] = []
     subtests = (getattr(item, "funcargs", None) or {}).get("subtests")
     attribute = "_ihook" if hasattr(subtests, "_ihook") else "ihook"  # of pytest 9, and of pytest-subtests
-    if not hasattr(subtests, attribute) or all(fixture.obstacle for fixture in left_out_fixtures(item)):
+    if not hasattr(subtests, attribute) or not further_fixtures(item):
         yield swallowed
         return
     hooks, held = getattr(subtests, attribute), list[Callable[[], object]]()
@@ -125,11 +129,12 @@ def repeat_discarded_call(item: Any, raised: list[BaseException], properties: li
     hooks.pytest_runtest_call(item=item)
 
 
+@using_private_names()
 def _reset_for_next_run(item: Any) -> None:
     item._report_sections.clear()
     if item.cls is not None:  # `self` is new, too
         vars(item).pop("_instance", None)
-        item._obj = None
+        item.obj = None
     item._initrequest()
 
 
@@ -139,8 +144,8 @@ def handling_sweep_interruption(
 ) -> Iterator[None]:
     """Run a sweep in this block. After Ctrl-C, pytest then prints its summary and its `failures`.
 
-    A timeout between two runs becomes the sweep's `problem`, as one inside a run does. Otherwise it would abort all of
-    pytest.
+    A timeout between two runs becomes the sweep's `problem`, as one inside a run does. So does a missing private name.
+    Otherwise they would abort all of pytest.
     """
     from shardkv.tools.testkit.world.sweeps.sweep import is_pytest_timeout
 
@@ -153,6 +158,8 @@ def handling_sweep_interruption(
         if not is_pytest_timeout(error):
             raise
         sweep.problem = f"The sweep was stopped: {error}"
+    except UnknownPytest as error:
+        sweep.problem = str(error)
 
 
 def is_soft_failure(report: pytest.TestReport) -> bool:

@@ -7,8 +7,9 @@ those placeholders that it reaches from the test's arguments, so it never runs o
 **The rule**: such a fixture runs if it depends on `shardkv_both`, because it was written for this test's cluster. Any
 other gets only a remark: it may be meant for other tests, and running it could break a suite that passes.
 
-A test with a special layout often stands in a file whose other tests get their cluster from such a fixture. Only a run
-can show that both start one. That run is discarded, and the test is repeated without the fixture.
+A test with a special layout often stands in a file whose other tests get their cluster from such a fixture. If both are
+certain to start one (`certain_starts`), the fixture is left out. Otherwise only a run can show it. That run is
+discarded, and the test is repeated without the fixture.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from shardkv.tools.pytest_plugin.certain_starts import always_starts
 from shardkv.tools.pytest_plugin.items import real_or_sim_case, state_of, uses_fixture
+from shardkv.tools.pytest_plugin.private_names import using_private_names
 
 REAL_AND_SIM_FIXTURE_NAME = "shardkv_both"
 NOT_AN_ARGUMENT_REASON = (
@@ -42,16 +45,18 @@ class FixtureSkippedByPytestTrio(NamedTuple):
     obstacle: str
 
 
+@using_private_names()
 def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
     """List the fixtures that pytest has set up for a cluster test, and that its arguments do not lead to. They are in
-    pytest's order. A fixture that is there only because another one of them needs it is not listed."""
+    pytest's order. A fixture that is there only because another one of them needs it is not listed. Raises
+    `UnknownPytest`."""
     has_cluster = real_or_sim_case(item).kind or uses_fixture(item, "shardkv_cluster")
     if not has_cluster or uses_fixture(item, "world", by_name=True) or "pytest_trio.plugin" not in sys.modules:
         return []
     info = item._fixtureinfo
     # Unlike `funcargs`, this also has the fixtures that were requested with `getfixturevalue`.
     values = {name: one.cached_result[0] for name, one in item._request._fixture_defs.items() if one.cached_result}
-    running = _with_dependencies(item.funcargs.get(name) for name in info.argnames)
+    running = _own_placeholders(item)
     unreached = {
         name: value for name, value in values.items() if _is_trio_fixture_placeholder(value) and value not in running
     }
@@ -67,7 +72,7 @@ def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
             or REAL_AND_SIM_FIXTURE_NAME not in _dependency_names(item, name)
         ):
             obstacle = NOT_AN_ARGUMENT_REASON
-        elif name in state_of(item).fixtures_with_second_cluster:
+        elif name in state_of(item).fixtures_with_second_cluster or _both_always_start(item, placeholder):
             obstacle = SECOND_CLUSTER_REASON
         else:
             obstacle = ""
@@ -75,6 +80,32 @@ def left_out_fixtures(item: Any) -> list[FixtureSkippedByPytestTrio]:
         left_out.append(FixtureSkippedByPytestTrio(name, placeholder, obstacle))
     # One that we do not run for its own sake still runs if another one needs it.
     return [fixture for fixture in left_out if not fixture.obstacle or fixture.placeholder not in running]
+
+
+def further_fixtures(item: Any) -> dict[str, Any]:
+    """Return the placeholders of the left-out fixtures that we run, by name. Raises `UnknownPytest`."""
+    if not real_or_sim_case(item).kind or _with_dependencies(item.funcargs.values()) == _own_placeholders(item):
+        return {}  # such a test must not fail for a private name that only the list needs
+    return {fixture.name: fixture.placeholder for fixture in left_out_fixtures(item) if not fixture.obstacle}
+
+
+def _both_always_start(item: Any, placeholder: Any) -> bool:
+    """Return whether the test and this further fixture are each certain to start a cluster, themselves or through
+    their fixtures. A fixture that both need is the test's, so a workload on the test's cluster is never a second start.
+    """
+    factory, own = state_of(item).factory, _own_placeholders(item)
+
+    def any_starts(fixtures: set[Any]) -> bool:
+        return any(always_starts(fixture._func, fixture._pytest_kwargs, factory) for fixture in fixtures)
+
+    test = getattr(item.parent.obj, item.originalname, None)  # pytest-trio has replaced `item.obj`
+    test_starts = always_starts(test, item.funcargs, factory) or any_starts(own)
+    return test_starts and any_starts(_with_dependencies([placeholder]) - own)
+
+
+def _own_placeholders(item: Any) -> set[Any]:
+    """Return the placeholders that the test's arguments lead to."""
+    return _with_dependencies(item.funcargs.get(name) for name in item._fixtureinfo.argnames)
 
 
 def _is_trio_fixture_placeholder(value: object) -> bool:
@@ -103,7 +134,7 @@ def _dependency_names(item: Any, name: str) -> set[str]:
 
 def _fixture_and_overridden_defs(item: Any, name: str) -> Iterator[Any]:
     """Yield the definition of a fixture, and then those that it overrides and uses."""
-    for definition in reversed(item._request._arg2fixturedefs.get(name, ())):
+    for definition in reversed(item._request._arg2fixturedefs.get(name) or ()):  # pytest 7 may store None
         yield definition
         if name not in definition.argnames:
             return
@@ -115,7 +146,7 @@ class ClusterStartWatcher:
 
     def __init__(self, item: Any, further: dict[str, Any], patch: pytest.MonkeyPatch) -> None:
         self._state = state_of(item)
-        own = _with_dependencies(item.funcargs.get(name) for name in item._fixtureinfo.argnames)
+        own = _own_placeholders(item)
         self._added = {name: _with_dependencies([placeholder]) - own for name, placeholder in further.items()}
         """For each further fixture, the placeholders that it needs and the test does not."""
         self._needs = {user: _with_dependencies([user]) for user in own.union(*self._added.values())}
@@ -169,7 +200,7 @@ def _is_being_set_up(placeholder: Any) -> bool:
     return [one for one in _with_dependencies([placeholder]) if not one.setup_done.is_set()] == [placeholder]
 
 
-def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any] = ()) -> None:
+def patch_pytest_trio(patch: pytest.MonkeyPatch, further: Sequence[Any] = ()) -> None:
     """Make pytest-trio also run these placeholders around the test, and start all fixtures in a fixed order.
 
     It keeps fixtures in sets, whose order depends on addresses, so a seed would not repeat its run.
@@ -180,7 +211,7 @@ def patch_pytest_trio(patch: pytest.MonkeyPatch, further_fixtures: Sequence[Any]
     def in_order(fixture: Any) -> Any:
         if not fixture._is_test:
             return collect(fixture)
-        _set_up_fixtures_first(patch, further_fixtures, fixture)
+        _set_up_fixtures_first(patch, further, fixture)
         # An override has the same name as the fixture that it uses, but more dependencies.
         ordered = sorted(collect(fixture), key=lambda other: (other.name, len(collect(other))))
         for used in ordered:

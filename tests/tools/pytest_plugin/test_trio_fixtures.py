@@ -290,7 +290,7 @@ async def test_subtest_of_a_kept_run(subtests):
 
 
 def remarks_in(output):
-    return sorted(re.findall(r"::test_(\w+)\[sim\](.*): the fixture `(\w+)` has not run: it would start", output))
+    return sorted(re.findall(r"::test_(\w+)\[sim\](.*): repeated without the fixture `(\w+)`: it would", output))
 
 
 @pytest.mark.slow
@@ -311,6 +311,7 @@ def test_only_a_fixture_that_starts_another_cluster_is_left_out(tmp_path):
     assert "second run" not in reports["test_has_two_itself[sim]"]
     assert "Skipped" not in output and reports["test_fails_in_the_repeat[sim]"].count("their disks:") == 1
     assert "this test has had its cluster" in reports["test_has_two_itself[sim]"]
+    assert "has not run" not in output
     assert remarks_in(output) == [
         ("background_task", "", "on_demand"),
         ("catches_everything", " and 6 more", "default"),
@@ -345,8 +346,9 @@ def checks(subtests):
 
 @pytest.mark.timeout(600, method="signal")
 async def test_it(shardkv_both, checks):
-    async with shardkv_both(**ONE):
-        pass
+    if ONE:
+        async with shardkv_both(**ONE):
+            pass
 """
 
 
@@ -354,3 +356,82 @@ async def test_it(shardkv_both, checks):
 def test_a_timeout_in_a_subtest_of_a_discarded_teardown_fails_the_test(tmp_path):
     output = run_test_file(tmp_path, TIMEOUT_IN_A_TEARDOWN, "-k", "[sim", others=True)
     assert "1 failed" in output and "Timeout" in failure_reports(output)["test_it[sim]"], output
+
+
+USED_ONLY_ONCE = """
+import pytest, trio
+from unittest import mock
+ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
+RATES = mock.Mock(side_effect=[3])
+
+@pytest.fixture
+async def cluster(shardkv_both):
+    async with shardkv_both(**ONE) as started:
+        yield started
+
+@pytest.fixture(autouse=True)
+async def usual(shardkv_both, request):
+    if "skips" in request.node.name:
+        pytest.skip("not for this test")
+    layout = request.node.get_closest_marker("layout").kwargs if "marker" in request.node.name else ONE
+    async with shardkv_both(**layout) as started, started.workload():
+        yield
+
+@pytest.fixture
+def output(request):
+    (request.config.rootpath / "output").mkdir()
+
+@pytest.mark.parametrize("pairs", [zip([1], [2])], ids=["zip"])
+async def test_wrong(shardkv_both, pairs):
+    pairs = list(pairs)
+    async with shardkv_both(**ONE):
+        assert all(one == other for one, other in pairs)
+
+async def test_fixture_skips(shardkv_both):
+    async with shardkv_both(**ONE):
+        pass
+
+async def test_lacks_the_marker(cluster):
+    pass
+
+@pytest.mark.parametrize("options", [{"groups": 1}], ids=["pop"])
+async def test_uses_things_up(shardkv_both, output, options):
+    assert options.pop("groups") == 1 and RATES() == 3
+    async with shardkv_both(**ONE):
+        pass
+
+class TestOwnWorkload:
+    @pytest.fixture(autouse=True)
+    async def checked(self, cluster, request):
+        async with cluster.workload() as request.instance.load:
+            yield
+
+    async def test_keeps_its_workload(self, cluster):
+        await trio.sleep(1)
+        assert self.load.history
+
+class TestSharedCluster:
+    @pytest.fixture
+    def shardkv_both(self, shardkv_both, request):
+        from contextlib import asynccontextmanager, nullcontext
+
+        @asynccontextmanager
+        async def start(**layout):
+            async with shardkv_both(**layout) as request.instance.cluster:
+                yield request.instance.cluster
+
+        return lambda **layout: nullcontext(self.cluster) if vars(self) else start(**layout)
+
+    async def test_has_the_cluster_of_the_fixture(self, shardkv_both):
+        assert self.cluster
+        async with shardkv_both(**ONE):
+            await trio.sleep(1)
+"""
+
+
+@pytest.mark.slow
+def test_a_test_runs_once_if_it_and_a_fixture_are_certain_to_start_a_cluster(tmp_path):
+    output = run_test_file(tmp_path, USED_ONLY_ONCE, "-k", "[sim", others=True)
+    assert "1 failed, 5 passed, 6 deselected" in output and list(failure_reports(output)) == ["test_wrong[sim-zip]"]
+    assert "assert False" in output and "repeated" not in output and "second run" not in output
+    assert re.findall(r"(and . more): the fixture `(\w+)` has not run", output) == [("and 4 more", "usual")]
