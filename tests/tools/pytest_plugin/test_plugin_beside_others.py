@@ -6,22 +6,26 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+import _pytest
 import pytest
 
 from shardkv.tools.pytest_plugin.options import OPTIONS
-from tests.tools.installed import LIMIT_S, made_once, pip
+from tests.tools.installed import CHECKOUT, LIMIT_S, made_once, pip
 
+EXAMPLES = CHECKOUT / "docs/examples"
+OLDEST_WITH_PYTEST_TRIO = "pytest==7.2.1 pluggy==1.0.0"
 OLD = [
     pytest.param(packages, marks=pytest.mark.system)
     for packages in (
         "pytest==6.2.5 pluggy==0.13.1",
         "pytest==7.0.1 pluggy==0.13.1",
-        "pytest==7.2.1 pluggy==1.0.0",
+        OLDEST_WITH_PYTEST_TRIO,
         "pytest==7.4.4",
         "pytest==8.3.5",
     )
@@ -329,6 +333,74 @@ def test_tests_that_stay_here_run_beside_those_on_an_executor(project: Project) 
     assert result(said) == "3 passed", said
 
 
+IN_A_CLASS = """
+import pytest, trio
+ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
+
+@pytest.fixture
+async def cluster(shardkv_both):
+    async with shardkv_both(**ONE) as started:
+        yield started
+
+class TestIt:
+    def setup_method(self):
+        self.setups = getattr(self, "setups", 0) + 1
+
+    @pytest.fixture(autouse=True)
+    async def checked(self, cluster, request):
+        async with cluster.workload() as request.instance.load:
+            yield
+
+    async def test_workload(self):
+        await trio.sleep(0.5)
+        assert self.load.history
+
+    async def test_own_cluster(self, shardkv_both):
+        async with shardkv_both(**ONE):
+            assert vars(self) == {"setups": 1}
+
+    @pytest.mark.sim_cluster_sweep("server-1-0", points="save.*", most=1)
+    async def test_repeated(self, shardkv_both):
+        if ONE:
+            async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
+                await kv.put("key", b"")
+        assert vars(self) == {"setups": 1}
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.system
+@pytest.mark.parametrize("project", [OLDEST_WITH_PYTEST_TRIO], indirect=True)
+def test_async_fixtures_of_a_class_work_with_pytest_7(project: Project) -> None:
+    project.write({"test_it.py": IN_A_CLASS})
+    said = project.pytest("-k '[sim or test_workload'", "shardkv pytest_trio.plugin")
+    assert result(said) == "4 passed, 2 deselected" and "pytest-7.2" in said
+    assert "test_repeated[sim]: repeated without the fixture `checked`" in said
+
+
+FOUR_OF_EACH_FILE = """
+from itertools import groupby
+
+def pytest_collection_modifyitems(items):
+    files = groupby([item for item in items if "[real" not in item.name], key=lambda item: item.path)
+    items[:] = [item for _, tests in files for item in list(tests)[:4]]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.system
+@pytest.mark.parametrize("project", [OLDEST_WITH_PYTEST_TRIO], indirect=True)
+@pytest.mark.parametrize("name", sorted({file.parent.name for file in EXAMPLES.glob("*/test_*.py")}))
+def test_the_examples_pass_with_pytest_7(project: Project, name: str) -> None:
+    """Up to four tests of each file. Without sweeps and real halves, to save time."""
+    shutil.copytree(EXAMPLES / name, project.folder, dirs_exist_ok=True)
+    project.write({"sample.py": FOUR_OF_EACH_FILE})
+    said = project.pytest("--sim-points none", "shardkv pytest_trio.plugin sample")
+    assert re.fullmatch(r"\d+ passed", result(said)) and "pytest-7.2" in said, said
+
+
 @pytest.fixture
 def today(tmp_path: Path) -> Project:
     return Project(tmp_path, None)
@@ -364,3 +436,57 @@ def test_a_trio_with_other_private_names_fails_only_simulated_tests(today: Proje
     assert re.search(
         r"^shardkv cannot simulate with Trio .*: install an older Trio or a newer shardkv$", said, re.MULTILINE
     )
+
+
+NEEDS = """
+import pytest
+ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
+
+@pytest.fixture
+async def cluster(shardkv_both):
+    async with shardkv_both(**ONE) as started:
+        yield started
+
+@pytest.mark.trio
+async def test_theirs(): pass
+
+async def test_both(cluster): pass
+
+@pytest.mark.usefixtures("cluster")
+async def test_further(): pass
+
+async def test_world(world): pass
+
+@pytest.mark.sim_sweep
+def test_sweep(world): pass
+
+@pytest.mark.sim_cluster_sweep
+def test_crashes(shardkv_sim): pass
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "options", "failing"),
+    [
+        ("_arg2fixturedefs|_fixture_defs|_genfunctions|_initrequest", "", "further world sweep crashes"),
+        ("_fixtureinfo", "", "both further world sweep crashes"),
+        ("runtestprotocol", "--shrink -k 'theirs or world'", "world"),
+    ],
+)
+def test_a_pytest_with_other_private_names_fails_only_the_tests_that_need_them(
+    tmp_path: Path, names: str, options: str, failing: str
+) -> None:
+    packages = tmp_path / ".packages"
+    shutil.copytree(Path(_pytest.__file__).parent, packages / "_pytest")
+    for file in packages.rglob("*.py"):
+        text, count = re.subn(rf"\b({names})\b", r"\1_renamed", file.read_text())
+        if count:  # the others keep their bytecode
+            file.write_text(text)
+    project = Project(tmp_path, packages)
+    project.write({"test_it.py": NEEDS})
+    said = project.pytest(f"-v -k 'not [real' {options}", "shardkv pytest_trio.plugin")
+    outcomes = dict(re.findall(r"^test_it.py::test_(\w+)\S* ([A-Z]+) ", said, re.MULTILINE))
+    assert [name for name, word in outcomes.items() if word != "PASSED"] == failing.split(), said
+    assert outcomes["theirs"] == "PASSED" and "SKIPPED" not in said and "INTERNALERROR" not in said, said
+    assert said.count("install an older pytest or a newer shardkv") >= len(failing.split()), said
