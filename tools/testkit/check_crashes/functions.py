@@ -138,6 +138,7 @@ class ForkFailure(NamedTuple):
     Hypothesis' `assume`."""
     side_effect: str = ""
     """An explanation of how `check_crashes` itself may have caused the failure, or ""."""
+    raised_at: str = ""
 
     @classmethod
     def of(cls, error: BaseException) -> ForkFailure:
@@ -147,9 +148,8 @@ class ForkFailure(NamedTuple):
         classes = [_class_id(kind) for kind in type(error).__mro__]
         ends_test = isinstance(error, NotSimulated | Misuse) or not is_check_failure(error)
         stack = "".join(trace.format()).removesuffix(f"AssertionError: {error}\n")  # or pytest's details come twice
-        return cls(
-            ending.error, ending.cause, stack, str(error), classes, ends_test, explain_harness_caused_error(error)
-        )
+        side_effect = explain_harness_caused_error(error)
+        return cls(ending.error, ending.cause, stack, str(error), classes, ends_test, side_effect, ending.raised_at)
 
     def error(self) -> BaseException:
         """Rebuild the exception in the test's process, with the fork's traceback as a note.

@@ -18,7 +18,7 @@ from shardkv.tools.testkit.check_crashes.sweeps import (
 )
 from shardkv.tools.testkit.world.base.current import active
 from shardkv.tools.testkit.world.in_process_check import MAX_CAUSES_SHOWN, keep_latest_failure_folder
-from shardkv.tools.testkit.world.sweeps.sweep import is_interruption
+from shardkv.tools.testkit.world.sweeps.sweep import format_further_failure, is_interruption
 
 SWEEPS_BY_FAULT_KIND: dict[str, tuple[type[BaseSweep], str]] = {
     "crash": (PowerCutSweep, "a power cut"),
@@ -105,10 +105,12 @@ def _save_and_format_failures(test: CrashTest, sweep: BaseSweep) -> list[str]:
     for failed in causes[:MAX_CAUSES_SHOWN]:
         keep_latest_failure_folder(copy := tempfile.mkdtemp(prefix="crash-"), f"{sweep.kind} {failed.failure.cause}")
         write_tree(Path(copy, "folder"), failed.tree, *test.real_trees)
-        lines += [failed.failure.title, *(f"  {line}" for line in failed.calls)]
+        lines += [failed.failure.title, *(f"  {line}" for line in (failed.failure.raised_at, *failed.calls) if line)]
         lines += [f"  a copy of that folder: {copy}/folder", ""]
     lines[0] = f"the check fails after {SWEEPS_BY_FAULT_KIND[sweep.kind][1]}: {lines[0]}"
-    return [*lines, *(f"also: {failed.failure.title}" for failed in causes[MAX_CAUSES_SHOWN:])]
+    for failed in causes[MAX_CAUSES_SHOWN:]:
+        lines.append(format_further_failure(failed.failure.title, failed.failure.raised_at))
+    return lines
 
 
 def _format_kill_survived_hint(kill: BaseSweep) -> str:

@@ -27,7 +27,13 @@ from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher
 from shardkv.tools.testkit.world.files.cache_detection import ReachableObjectsSnapshot, ReadLog
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept
 from shardkv.tools.testkit.world.host import Host
-from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_interruption, is_pytest_timeout
+from shardkv.tools.testkit.world.sweeps.sweep import (
+    RunOutcome,
+    Sweep,
+    format_further_failure,
+    is_interruption,
+    is_pytest_timeout,
+)
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 from shardkv.tools.testkit.world.world import World
 
@@ -97,7 +103,7 @@ def check_in_process(
         test.run(cause.run)
         errors.append(test.error)
         lines += [*cause.lines(), ""]
-    lines += [f"also: {cause.error}" for cause in causes[MAX_CAUSES_SHOWN:]]
+    lines += [format_further_failure(cause.error, cause.raised_at) for cause in causes[MAX_CAUSES_SHOWN:]]
     failure = AssertionError("the check fails after a power cut: " + "\n".join([*lines, sweep.summary()]))
     if all(any(crash.result for crash in cause.run.crashes) for cause in causes):
         failure.add_note(

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tracemalloc
@@ -139,3 +140,25 @@ def test_a_recording_is_stopped_at_its_limit(sweep, monkeypatch, tmp_path, limit
     with pytest.raises(NotSimulated, match=r"limit of (500 file calls|1 MiB)"):
         sweep(None, action, lambda: None)
     assert not (tmp_path / "ended").exists()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("options", [{}, {"folder": None}], ids=["forks", "world"])
+def test_each_failure_has_its_line_also_beyond_those_shown_in_full(sweep, options):
+    def action():
+        for name in "abcde":
+            Path(name).touch()
+            sync(".")
+
+    def check():
+        count = len(os.listdir())
+        assert count != 1
+        assert count != 2
+        assert count != 3
+        assert count != 4
+
+    with pytest.raises(AssertionError) as raised:
+        sweep(lambda: None, action, check, runs=50, **options)
+    lines = re.findall(r"raised at test_states.py:(\d+)", str(raised.value))
+    assert sorted(int(line) - check.__code__.co_firstlineno for line in lines) == [2, 3, 4, 5]
+    assert "also: AssertionError" in str(raised.value)

@@ -105,6 +105,7 @@ def test_save():
 
 REPORT = """\
 the check fails after a power cut: FileNotFoundError: [Errno 2] No such file or directory: 'v2'
+  raised at test_current.py:23
   program crashes in fsync, at test_current.py:9 (sync). Its file calls until then:
     LOST  open v2                           test_current.py:14 (save)
           write v2 (3 bytes at 0)           test_current.py:14 (save)

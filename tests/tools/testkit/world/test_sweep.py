@@ -432,7 +432,8 @@ def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
     for line in (
         "test_passes[any]: 4 of 4 points of a, all 12 disk states\n",
         "test_fails: 4 of 4 points of a, all 12 disk states; the test fails at 3 points\n",
-        "\nAssertionError: it is empty\n  a crashes in write, at test_suite.py:9 (write). Its file calls until then:\n",
+        "\nAssertionError: it is empty\n  raised at test_suite.py:34\n"
+        "  a crashes in write, at test_suite.py:9 (write). Its file calls until then:\n",
         "A failure at a crash point is not shrunk",
         "test_fails_anyway: no point was tried: the test fails before any crash of the sweep\n",
         "test_skips_a_point: 1 of 4 points of a, 9 disk states, in 12 runs; it skips itself at 3\n",
@@ -494,3 +495,29 @@ def test_maxfail_and_a_time_out_stop_a_sweep(tmp_path: Path) -> None:
     ), said
     assert "; for all points: --sim-points all\n" in said
     assert "The sweep was stopped at 1:lost: Failed: Timeout" in said, said
+
+
+FAILS_IN_TWO_LINES = """\
+import pathlib, pytest, trio
+
+async def service():
+    if pathlib.Path("ready").exists():
+        text = pathlib.Path("state").read_text()
+        int(text)
+    else:
+        pathlib.Path("ready").touch()
+        pathlib.Path("state").write_text("1")
+
+@pytest.mark.sim_sweep("server")
+async def test_it(world):
+    world.host("server", service)
+    await trio.sleep(1)
+"""
+
+
+@pytest.mark.slow
+def test_each_failure_of_a_sweep_names_its_line(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    said = run_test_file(tmp_path, FAILS_IN_TWO_LINES)
+    found = dict(re.findall(r"^(\w+): .*\n  raised at test_suite.py:(\d+)$", said, re.MULTILINE))
+    assert found == {"FileNotFoundError": "5", "ValueError": "6"}, said

@@ -117,23 +117,34 @@ class RunOutcome(NamedTuple):
         text = ": ".join([name, *str(error).strip().splitlines()[:1]])
         return cls(text, cause=f"{name} {place}", is_uncaught_crash=isinstance(error, HostCrashed), place=place)
 
+    @property
+    def raised_at(self) -> str:
+        """The `place` for a report, such as "raised at bank.py:7", or "". Only one failure gets a traceback there."""
+        return f"raised at {self.place.rpartition('/')[2]}" if self.place else ""
+
 
 class FailureCause(NamedTuple):
-    """One distinct way in which a swept test fails: the simplest such run, its error, the number of `others`, and
-    `advice` for the user."""
+    """One distinct way in which a swept test fails: the simplest such run, its error and where that was raised, the
+    number of `others`, and `advice` for the user."""
 
     run: SweepRun
     error: str
+    raised_at: str
     others: int
     advice: str
 
     def lines(self) -> Iterator[str]:
-        """Yield the lines that report this failure: the error, the fault that led to it, and how many other runs failed
-        alike."""
+        """Yield the lines that report this failure: the error and its line, the fault that led to it, and how many
+        other runs failed alike."""
         yield self.error
-        yield from (f"  {line}" for line in (*self.run.explanation(), self.advice) if line)
+        yield from (f"  {line}" for line in (self.raised_at, *self.run.explanation(), self.advice) if line)
         if self.others:
             yield f"  the same failure in {pluralize(self.others, 'more run')}"
+
+
+def format_further_failure(error: str, raised_at: str) -> str:
+    """Return the single line that a failure gets in a report which has shown enough of them in full."""
+    return f"also: {error} ({raised_at})" if raised_at else f"also: {error}"
 
 
 @dataclass(eq=False)
@@ -612,7 +623,9 @@ class Sweep:
         for run, ending in sorted(self.failures, key=lambda failure: failure[0].size()):
             alike.setdefault(ending.cause or ending.error, []).append((run, ending))
         return [
-            FailureCause(run, ending.error, len(others), UNCAUGHT_CRASH_HINT * ending.is_uncaught_crash)
+            FailureCause(
+                run, ending.error, ending.raised_at, len(others), UNCAUGHT_CRASH_HINT * ending.is_uncaught_crash
+            )
             for (run, ending), *others in alike.values()
         ]
 
