@@ -119,7 +119,7 @@ def _fixture_remarks(item: pytest.Item) -> list[list[str]]:
             function = inspect.unwrap(placeholder._func)
             code = getattr(function, "__code__", None)
             place = name if code is None else f"{code.co_filename}:{code.co_firstlineno}"
-            if name in state_of(item).fixtures_with_second_cluster:  # the discarded run had it
+            if state_of(item).fixtures_with_second_cluster:  # the discarded run may have had it, if only for another
                 remarks.append([place, f"repeated without the fixture `{name}`: {obstacle}"])
             else:
                 remarks.append([place, f"the fixture `{name}` has not run: {obstacle}"])

@@ -243,7 +243,11 @@ async def test_swept(rig, setups):
 TEARDOWNS = []
 
 @pytest.fixture
-async def waiter(default):
+async def plain():
+    pass
+
+@pytest.fixture
+async def waiter(default, plain):
     yield
     await trio.sleep(1)
     TEARDOWNS.append("had time")
@@ -251,7 +255,7 @@ async def waiter(default):
         await trio.sleep_forever()
     TEARDOWNS.append("was not cancelled")
 
-@pytest.mark.usefixtures("waiter")
+@pytest.mark.usefixtures("waiter", "plain")
 async def test_stuck_teardown(rig):
     async with rig.start():
         assert TEARDOWNS == ["had time"]
@@ -311,7 +315,7 @@ def test_only_a_fixture_that_starts_another_cluster_is_left_out(tmp_path):
     assert "second run" not in reports["test_has_two_itself[sim]"]
     assert "Skipped" not in output and reports["test_fails_in_the_repeat[sim]"].count("their disks:") == 1
     assert "this test has had its cluster" in reports["test_has_two_itself[sim]"]
-    assert "has not run" not in output
+    assert "has not run" not in output and "repeated without the fixture `plain`: pytest-trio runs it only" in output
     assert remarks_in(output) == [
         ("background_task", "", "on_demand"),
         ("catches_everything", " and 6 more", "default"),
