@@ -27,6 +27,7 @@ import trio
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 import shardkv
+from shardkv.store.failpoints import arm
 from shardkv.tools.bench import recovery
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings
 from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, toml_text
@@ -50,7 +51,7 @@ def quick(run: Runner) -> None:
     finally:
         run("down --json")
     run("get k", "no peer runs")
-    for part in (_files, _accidents, _disasters, _checks, _served, _settings, _pytest, _help):
+    for part in (_files, _accidents, _disasters, _checks, _served, _settings, _failpoint_actions, _pytest, _help):
         part(run)
 
 
@@ -395,6 +396,12 @@ def setting_lines(kind: str, file: Path, read: Callable[[Path], Any]) -> Iterato
             yield f"{thing}: optional"
 
 
+def _failpoint_actions(run: Runner) -> None:
+    for action in ("error", "exit", "kill", "off", "pause", "sleep:1"):
+        arm(f"reply={action}", try_only=True)
+        run.lines.append(f"failpoint action {action.partition(':')[0]}")
+
+
 # --- pytest ----------------------------------------------------------------------------------------------------------
 
 
@@ -412,8 +419,16 @@ def _pytest(run: Runner) -> None:
             words = ["pytest", "empty", "-p", "no:cacheprovider", option, *plugin]
             process = Process(lambda: pytest.main(sys.argv[1:]), words, {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"})
             process.end()
-            found.append(set(re.findall(pattern, process.output(), re.MULTILINE)))
-        run.lines += [f"pytest {kind} {name}" for name in found[1] - found[0]]
+            found.append(set(re.findall(pattern, text := process.output(), re.MULTILINE)))
+        run.lines += [line_of(f"pytest {kind} {name}", _pytest_facts(name, text)) for name in found[1] - found[0]]
+
+
+def _pytest_facts(name: str, text: str) -> Iterator[str]:
+    """The keywords of a marker and the suffixes of an option's value, as pytest's `text` shows them."""
+    for arguments in re.findall(rf"^@pytest\.mark\.{name}\((.*?)\): ", text, re.MULTILINE):
+        yield from (f"keyword={keyword}" for keyword in re.findall(r"(\w+)=", arguments))
+    for suffixes in re.findall(rf"^  {name}=\S+\[(:\S+)\]$", text, re.MULTILINE):
+        yield from (f"suffix={suffix}" for suffix in suffixes.split("|"))
 
 
 # --- what no run shows -----------------------------------------------------------------------------------------------
