@@ -205,6 +205,13 @@ def test_pauses_in_a_start_are_skipped_and_counted() -> None:
     swept(sweep := PointSweep(["server-1-2"], ["start.done"], kinds=["pause"]), restart_twice)
     assert sweep.problem.startswith("No pause can be tried: a simulated peer starts in one step")
 
+    async def main(world: SimWorld) -> None:
+        await restart_twice(await start_cluster(world, ctrl_peers=1, groups=1, shards=1))
+
+    with (run := PointSweepRun(PlannedCrash.parse("server-1-2:start.done:1:pause"))).watching():
+        Simulation(1, 60)(main)
+    assert run.missed().endswith(": a simulated peer starts in one step, so it cannot pause at start.done.")
+
 
 @pytest.mark.slow
 def test_the_manuals_sweep_finds_a_late_freeze_and_its_command_reproduces_it(
