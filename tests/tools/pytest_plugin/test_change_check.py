@@ -1,8 +1,10 @@
 """A workload checks what the controllers' changes have left, and only remarks where it cannot be sure."""
 
 import pytest
+import trio
 
 from shardkv.ctrler.cleanup import Cleaner
+from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.records import Records
 from shardkv.testing import start_cluster
 
@@ -16,6 +18,10 @@ async def no_tasks(cleaner, num):
 
 async def no_outcome(records, key, value, create=Records.create):
     return key.startswith("request/") or await create(records, key, value)
+
+
+async def no_install(calls, summary):
+    return None  # as if the target served the shard now
 
 
 async def move_a_shard(cluster):
@@ -38,6 +44,53 @@ def test_what_a_change_in_the_block_has_left_undone_fails(shardkv_sim, monkeypat
                 await move_a_shard(cluster)
 
     monkeypatch.setattr(*bug)
+    shardkv_sim(body)
+
+
+def test_an_unfinished_copy_at_the_owner_fails_the_change_that_left_it(shardkv_sim, monkeypatch):
+    async def body(world):
+        cluster = await start_cluster(world, **SMALL)
+        monkeypatch.setattr(MoveCalls, "install", no_install)
+        with pytest.raises(
+            AssertionError, match=r"configuration 2 gives shard \d to group (\d), .* staging at group \1"
+        ):
+            await cluster.churn(0)
+
+    shardkv_sim(body)
+
+
+def test_an_unfinished_copy_at_the_owner_is_a_remark_if_it_is_older(shardkv_sim, monkeypatch):
+    async def body(world):
+        cluster = await start_cluster(world, **SMALL)
+        monkeypatch.setattr(MoveCalls, "install", no_install)
+        with trio.CancelScope() as scope:
+            async with cluster.workload() as load:
+                await move_a_shard(cluster)
+                load._change_check._first += 1  # as if the workload had begun only now
+                found = await load._check_changes()
+                scope.cancel()  # the final reads would wait for the shard
+        assert not found.violations and "staging at group 2" in found.remarks[0]
+
+    shardkv_sim(body)
+
+
+def test_an_unfinished_copy_at_another_group_is_a_remark(shardkv_sim, monkeypatch):
+    async def body(world):
+        cluster = await start_cluster(world, **SMALL)
+        async with cluster.workload():
+            async with trio.open_nursery() as nursery:
+                async with cluster.crash_at("server-0-0", "move.copy.done"):
+                    nursery.start_soon(move_a_shard, cluster)
+                nursery.cancel_scope.cancel()
+            await cluster.kill("server-2-0")  # or the move would end before the cancel
+            await cluster.start("server-0-0")
+            await cluster.controller_client().cancel()
+            await cluster.settle(0)
+            await cluster.start("server-2-0")
+            await cluster.settle()
+        assert "staging at group 2" in cluster._faults.remarks[0]
+
+    monkeypatch.setattr(Cleaner, "add_tasks", no_tasks)
     shardkv_sim(body)
 
 

@@ -127,10 +127,11 @@ class ConfigChangeCheck:
                 owner = config.shards[status.shard]
                 if status.state in (("serving",) if owner == gid else ("absent", "deleted")):
                     continue
-                # The cleanup of a group that has left may have been given up (`forget`). An unfinished copy is no key's
-                # home.
+                # The cleanup of a group that has left may have been given up (`forget`).
                 stayed = all(gid in past.config.groups for past in history if past.config.num >= status.num)
-                is_sure = status.num > self._first and stayed and status.state != "staging"
+                # An unfinished copy is no key's home. That is harmless, except at the owner: nobody serves the shard.
+                is_harmless = status.state == "staging" and owner != gid
+                is_sure = status.num > self._first and stayed and not is_harmless
                 (found.violations if is_sure else found.remarks).append(
                     f"configuration {config.num} gives shard {status.shard} to group {owner}, and no cleanup is pending, "
                     f"but the shard is {status.state} at group {gid} (keys: {status.rows})"
