@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from enum import IntEnum
+from itertools import accumulate
 from typing import Any
 
 from shardkv.raftlog import features
@@ -153,7 +154,7 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
                 _request_old_entries(state, peer, progress)
                 break
             message = shared.get(progress.next)
-            bytes_max = min(state.config.append_bytes_max, progress.window.size_bytes)
+            bytes_max = _append_bytes_max(state, progress)
             # Another peer's message may be too long for this peer's link. A single entry is sent whatever its size.
             if message is None or (len(message.entries) > 1 and _append_size_bytes(state, message) > bytes_max):
                 entries = state.log.slice(progress.next, last, bytes_max)
@@ -170,6 +171,17 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
     # A hand-over waits until the successor has the whole log.
     if leader.transfer_to is not None:
         _maybe_transfer(state, leader)
+
+
+PROBE_BYTES_MAX = 16 << 10
+"""The most bytes of entries in a probe. A peer that is busy applying drops each append, and is probed again after each
+heartbeat, so large probes would send it the log many times over. A probe needs one entry, whatever its size, because an
+append without entries asks about a rollback."""
+
+
+def _append_bytes_max(state: CoreState, progress: Progress) -> int:
+    most = PROBE_BYTES_MAX if progress.send_mode is SendMode.PROBE else progress.window.size_bytes
+    return min(state.config.append_bytes_max, most)
 
 
 def _append_size_bytes(state: CoreState, message: AppendEntries) -> int:
@@ -228,6 +240,9 @@ def on_entries_read(
         progress.probe(progress.match + 1)
         progress.probe_sent = PROBE_PRESUMED_LOST
     elif progress.next == wanted.first and _may_send(state, progress):
+        if progress.send_mode is SendMode.PROBE:
+            fitting = sum(size <= PROBE_BYTES_MAX for size in accumulate(e.size_bytes for e in entries))
+            entries = entries[: max(fitting, 1)]
         state.send(wanted.peer, AppendEntries(state.term, prev, entries, state.commit, leader.context))
         size = sum(e.size_bytes for e in entries)
         progress.sent(SentAppend(entries[-1].id.index, size, now, leader.context, progress.inflight_bytes))

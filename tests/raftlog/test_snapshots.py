@@ -312,7 +312,7 @@ def test_a_follower_that_needs_a_snapshot_catches_up_while_clients_write() -> No
             stored = world._disks[peer.host.name, "log"].tables["entries"].keys
             assert int.from_bytes(stored[0], "big") == log.base.index + 1 and log.bytes <= 2 * STEADY.log_bytes
 
-    simulate(body, seed=3)
+    simulate(body, seed=0)
 
 
 @pytest.mark.medium
