@@ -221,6 +221,7 @@ class RaftCore:
         a failure of the peer. This only postpones timeouts: it confirms no read, extends no lease and commits nothing.
         """
         state = self.state
+        state.at(now)  # first, or the postponed timer would hide a pause of this process
         role = state.role
         if isinstance(role, Leader) and peer in role.progress:
             role.progress[peer].moved = now
@@ -282,6 +283,8 @@ class RaftCore:
         match message:
             case RequestVote():
                 election.on_request_vote(state, sender, message, now)
+            case VoteReply(pre=False) if state.reads_old_messages:
+                state.mark("vote dropped after a pause")  # its time may be old; the candidate asks again
             case VoteReply():
                 # True means that this reply has completed a majority.
                 if election.on_vote_reply(state, sender, message, now):
@@ -315,6 +318,11 @@ class RaftCore:
         self, sender: PeerId, message: AppendEntries | Heartbeat | SnapshotChunk, now: float
     ) -> None:
         match message:
+            # A peer that has not heard the time since its pause must stay behind: only then is its guess of the time
+            # distrusted in an election, even after a crash. The leader finds the loss with its next heartbeat.
+            case AppendEntries() | SnapshotChunk() if self.state.woke_at is not None:
+                self.state.mark("entries dropped after a pause")
+                follower.on_leader_contact(self.state, sender, now)
             case AppendEntries():
                 follower.on_append_entries(self.state, sender, message, now)
             case Heartbeat():

@@ -146,9 +146,13 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     # Only a leader without a lease may be replaced without a timeout when it dies (see `failover`).
     if message.no_lease:
         state.loss.without_lease = (state.term, sender)
-    # 0 means that the heartbeat carries no time.
-    if message.time_ms:
-        state.hear_time(message.time_ms)
+    # The time in a heartbeat that has waited is old. It is answered all the same, or a short stall would cost the leader
+    # its majority.
+    if not state.reads_old_messages:
+        state.woke_at = None
+        # 0 means that the heartbeat carries no time.
+        if message.time_ms:
+            state.hear_time(message.time_ms)
     last = state.log.last
     # This peer has acknowledged `commit`, so a shorter log proves that its disk is an old copy. In the other modes it
     # proves nothing: the peer may have cut damaged entries, or have a new disk.

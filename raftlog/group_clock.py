@@ -9,6 +9,8 @@ A wall clock can be wrong, or jump. If the group followed it, one wrong clock co
   clock says something else, the time runs a little faster or slower until both agree. No span changes by more than
   `MAX_SLEW_RATE`.
 * **Each peer extrapolates** from the time in the last heartbeat, with its own monotonic clock.
+* **A peer that was paused** ignores the times that have waited for it, and has only a guess until it hears a new one
+  (`shardkv.raftlog.state.CoreState.woke_at`).
 * **Each peer stores** the time together with its own wall time (`StoredTime`), and again when they have moved apart.
   After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows.
 * **A new leader** takes the median of the peers that voted for it. If some of them have heard a leader lately, only
@@ -36,7 +38,7 @@ suspended, and another peer may have led."""
 MIN_LEADER_CLOCK_RATE, DELAYED_HEARTBEAT_THRESHOLD_MS = 0.5, 100
 """A leader's time never runs slower than `MIN_LEADER_CLOCK_RATE` times a follower's clock. A heartbeat whose time is
 `DELAYED_HEARTBEAT_THRESHOLD_MS` behind even that rate was delayed somewhere, for example in a socket during a
-suspend."""
+pause that the peer has not noticed."""
 
 CLOCK_JUMP_THRESHOLD_MS = 1000
 """If the group's time moves further than this against the wall clock at once, one of the two clocks was set. No gradual
@@ -133,11 +135,11 @@ class GroupClock:
         """Return `known_time_ms`, or the wall time if this peer knows nothing better."""
         return self.known_time_ms() or self._wall_ms()
 
-    def begin(self, last_ms: int, voters: Sequence[VoterClockOffsets]) -> None:
+    def begin(self, last_ms: int, voters: Sequence[VoterClockOffsets], *, was_paused: bool = False) -> None:
         """Begin a term as its leader. `last_ms` is the latest time in the log, `voters` are the other peers that
-        voted."""
+        voted. `was_paused` says that this peer has not heard the time since a pause, so that its own is a guess."""
         known = [voter.group_ahead_ms for voter in voters if voter.group_ahead_ms is not None]
-        if self.fresh_time_ms():
+        if self.fresh_time_ms() and not was_paused:
             known.append(0)
         ahead_ms = _median(known or [0, *(voter.guess_ahead_ms for voter in voters)])
         self._known = (float(max(last_ms, self._heard[1], self.guess_ms() + ahead_ms)), self._clock())

@@ -347,6 +347,9 @@ def _record_reply(state: CoreState, leader: Leader, progress: Progress, context:
         progress.lease_from = leader.context_sent.get(context, progress.lease_from)
         if counts:
             confirm_reads(state, leader)
+        # If a majority has answered since this leader's pause, nobody else has led and changed the time meanwhile.
+        if state.woke_at is not None and _confirmed_at(state, leader) >= state.woke_at:
+            state.woke_at = None
 
 
 MIN_BYTES_TO_MEASURE_LINK = 16 << 10
@@ -541,9 +544,13 @@ def lease_until(state: CoreState, leader: Leader) -> float:
     """
     if leader.transfer_sent or state.applied < leader.term_start:
         return float("-inf")
+    return _confirmed_at(state, leader) + state.config.election_min_s * (1 - state.config.clock_drift)
+
+
+def _confirmed_at(state: CoreState, leader: Leader) -> float:
+    """Return when this leader sent the latest heartbeat that a majority has answered."""
     sent = [(peer, p.lease_from) for peer, p in leader.progress.items() if p.counts]
-    start = quorum_value(state.membership, [*sent, (state.me, float("inf"))])
-    return start + state.config.election_min_s * (1 - state.config.clock_drift)
+    return quorum_value(state.membership, [*sent, (state.me, float("inf"))])
 
 
 # --- reads -----------------------------------------------------------------------------------------------------------

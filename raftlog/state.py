@@ -554,6 +554,9 @@ class CoreState:
         """Called with the time in each heartbeat of the leader."""
         self.voters: dict[PeerId, VoterClockOffsets] = {}
         """What the peers that voted for this one last said about the time."""
+        self.woke_at: float | None = None
+        """When this process woke from a pause, on the clock of `now`. It is None again once this peer has heard the
+        time from a leader, or a majority has confirmed its lead. Until then its time is only a guess."""
         self.outbox: list[Envelope] = []
         self.reads_done: list[ReadDone] = []
         self.snapshots: list[Envelope] = []
@@ -588,11 +591,24 @@ class CoreState:
         self.now = now
 
     def _note_pause(self, now: float) -> None:
-        """Add a journal line if this peer leads, and its heartbeat is so late that a follower may have timed out."""
+        """Set `woke_at` if this peer's timer is so late that another peer may have timed out. A leader also adds a
+        journal line."""
         if isinstance(self.role, Leader):
-            late_s = now - max(self.role.next_heartbeat, self.now)
-            if late_s > self.config.election_min_s - self.config.heartbeat_s:
+            due = max(self.role.next_heartbeat, self.now)
+        else:
+            # During a save, the node calls only every `election_min_s`. A peer that may not campaign has no timer, so
+            # it takes any such silence for a pause. That costs it one heartbeat.
+            due = max(self.election_deadline, self.now + self.config.election_min_s)
+        if (late_s := now - due) > self.config.election_min_s - self.config.heartbeat_s:
+            self.woke_at = now
+            if isinstance(self.role, Leader):
                 self.note(f"{PAUSED_LINE_PREFIX}{round(1000 * late_s)}")
+
+    @property
+    def reads_old_messages(self) -> bool:
+        """Whether this process has only just woken from a pause, so that a message may have waited for it in a socket.
+        The time in such a message is old, and nothing in the message says so."""
+        return self.woke_at is not None and self.now < self.woke_at + self.config.heartbeat_s
 
     # --- facts ---------------------------------------------------------------------------------------------------
 

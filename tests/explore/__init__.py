@@ -72,8 +72,8 @@ it is the sole voter or one of two, according to the committed membership or to 
 **What is not modelled.**
 
 * **Time.** The clock stands still, and a timer expires only as a step. So there are no leases, no refusal of votes
-  shortly after a heartbeat or a restart, no fast failover, no idle groups, no group clock, and no hand-over because of
-  a slow disk.
+  shortly after a heartbeat or a restart, no fast failover, no idle groups, no group clock, no pauses, and no hand-over
+  because of a slow disk.
 * **Fine interleavings.** During a talk between two peers, a message to a third peer is lost, and arrives only if it is
   sent again. At most one message is delayed, none is duplicated, and the messages of one talk keep their order. A
   delayed message is always treated as sent before every read that is waiting, so it cannot confirm such a read.

@@ -22,7 +22,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.election",
-                "    state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))",
+                "    state.promise(sender, VoteReply(state.term, True, False, time_ms, state.guess_ms(), behind))",
                 "    state.send(sender, VoteReply(state.term, True))",
             ),
         ),
@@ -225,8 +225,8 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.leadership",
-                '    start = quorum_value(state.membership, [*sent, (state.me, float("inf"))])',
-                '    start = max((at for _, at in sent), default=float("inf"))',
+                '    return quorum_value(state.membership, [*sent, (state.me, float("inf"))])',
+                '    return max((at for _, at in sent), default=float("inf"))',
             ),
         ),
     ),

@@ -125,7 +125,7 @@ class LoneCore:
 
     def elected(self):
         """It has won, at a whole second. Nobody has answered its first append."""
-        self.now = float(int(self.state.election_deadline) + 1)
+        self.now = self.state.now = float(int(self.state.election_deadline) + 1)  # not a pause
         self.wait(0)
         term = self.state.term + 1
         for pre in (True, False):

@@ -136,6 +136,9 @@ class Script:
 
     def pass_(self, seconds: str) -> None:
         self.now += float(seconds)
+        for peer in self.peers:
+            if peer.core is not None:
+                peer.core.state.now = self.now  # not a pause
 
     def deliver(self, which: str) -> None:
         if which == "all":

@@ -433,6 +433,7 @@ async def test_a_follower_with_a_long_backlog_takes_no_entries_but_answers_heart
     assert (peer.rows, peer.state.log.last.index) == ([A], 4)
     if long == "time":
         peer.spent_s = LONG_APPLY_BACKLOG_AGE_S + 0.01
+        peer.state.now += peer.spent_s  # not a pause
     else:
         monkeypatch.setattr("shardkv.raftlog.backlog.LONG_APPLY_BACKLOG_BYTES", 64)
     await peer.hear(1, Heartbeat(1, 0))

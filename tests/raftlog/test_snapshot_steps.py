@@ -212,6 +212,7 @@ async def test_a_snapshot_that_outgrows_its_estimate_is_given_up_and_needs_more_
     assert peer.sent(SnapshotReply)[0].space is SnapshotSpace.IF_STATE_DROPPED
     peer.state.mode = VotingMode.FORMING  # so that it does not campaign meanwhile
     await peer.wait(EXTRA_SPACE_AFTER_DISK_FULL_S + 1)
+    peer.state.now = peer.node.clock()  # not a pause
     await peer.chunk(0, [A], [A], size_bytes=1000)
     assert peer.rows == [A]
 

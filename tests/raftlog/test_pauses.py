@@ -1,0 +1,132 @@
+"""What a core does after a pause of its process, and how it probes a peer that takes no entries."""
+
+import pytest
+
+from shardkv.raftlog.leadership import PROBE_BYTES_MAX
+from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, RequestVote, VoteReply
+from shardkv.raftlog.state import EntriesWanted
+from shardkv.raftlog.types import LogId
+from tests.raftlog.lone_core import LoneCore, entry
+
+APPEND = AppendEntries(1, LogId(1, 2), (entry(1, 3),), 1, 0)
+
+
+def follower(**options):
+    """A follower of peer 1, and the times that it has believed."""
+    lone, believed = LoneCore(terms=[1], **options), []
+    lone.state.hear_time, lone.state.time_ms = believed.append, lambda: 7
+    lone.hear(1, Heartbeat(1, 0, time_ms=1000))
+    return lone, believed
+
+
+@pytest.mark.parametrize("first", ["nothing", "a timer", "a part of a message"])
+def test_a_woken_follower_answers_the_heartbeats_that_have_waited_but_does_not_believe_their_time(first):
+    lone, believed = follower()
+    lone.now += 30
+    if first == "a timer":
+        lone.wait(0)
+    elif first == "a part of a message":
+        lone.call("on_partial_message", 1)
+    lone.hear(1, Heartbeat(1, 0, 5, time_ms=1100))
+    assert [reply.context for reply in lone.sent(HeartbeatReply)] == [5]
+    lone.now += lone.state.config.heartbeat_s
+    lone.hear(1, Heartbeat(1, 0, time_ms=31_125))
+    assert believed == [1000, 31_125]
+
+
+def test_a_woken_follower_stays_behind_until_it_has_heard_the_time():
+    lone, _ = follower()
+    lone.now += 30
+    for _ in range(20):
+        assert lone.hear(1, APPEND) == [] and lone.last == 2
+        assert lone.wait(0.125) == [], "dropped entries still show that the leader is alive"
+    lone.hear(1, Heartbeat(1, 0, time_ms=32_500))
+    lone.hear(1, APPEND)
+    assert lone.last == 3
+
+
+def test_a_peer_without_an_election_timer_notices_its_pause_too():
+    lone, believed = follower()
+    lone.state.slow = True
+    lone.now += 30
+    lone.hear(1, Heartbeat(2, 0, time_ms=1100))
+    assert (lone.state.term, believed) == (2, [1000])
+
+
+def test_a_stall_within_the_election_timeout_loses_nothing():
+    lone, believed = follower()
+    lone.now = lone.state.election_deadline + 0.3
+    lone.hear(1, APPEND)
+    lone.hear(1, Heartbeat(1, 0, time_ms=1100))
+    assert (lone.last, believed) == (3, [1000, 1100])
+
+
+def test_a_woken_peer_votes_at_once_but_only_with_a_guess_of_the_time():
+    lone, _ = follower()
+    lone.now += 30
+    (reply,) = lone.hear(2, RequestVote(2, LogId(1, 2)))
+    assert (reply.granted, reply.time_ms) == (True, 0)
+    lone.now += 0.125
+    lone.hear(2, Heartbeat(2, 0, time_ms=31_125))
+    (reply,) = lone.hear(1, RequestVote(3, LogId(2, 3), transfer=True))
+    assert (reply.granted, reply.time_ms) == (True, 7)
+
+
+def test_a_woken_candidate_asks_again_for_the_votes_that_have_waited():
+    lone = LoneCore()
+    lone.time_out()
+    lone.hear(1, VoteReply(2, True, pre=True))
+    lone.now += 30
+    lone.hear(1, VoteReply(2, True, False, 1000, 1000))
+    assert not lone.leads and not lone.state.voters
+    lone.wait(0)
+    lone.hear(1, VoteReply(3, True, pre=True))
+    lone.wait(0.125)
+    assert lone.told(RequestVote) == [1, 2]
+    lone.hear(1, VoteReply(3, True, False, 31_125, 31_125))
+    assert lone.leads
+
+
+def test_only_answers_to_a_new_heartbeat_end_the_doubt_of_a_woken_leader():
+    lone = LoneCore().leading()
+    lone.wait(0.125)
+    lone.now += 0.625
+    lone.answer(1, 2)
+    assert lone.leads and lone.state.woke_at == lone.now
+    lone.beats(1, 1)
+    assert lone.state.woke_at is None
+
+
+def bytes_sent(lone, to):
+    return sum(one.size_bytes for append in lone.sent(AppendEntries, to) for one in append.entries)
+
+
+def test_a_peer_that_drops_its_appends_is_probed_with_little_data_and_then_gets_the_rest_at_once():
+    lone = LoneCore().leading()
+    match = lone.last
+    for _ in range(200):
+        lone.propose(bytes(1000))
+    lone.ack(1)
+    for _ in range(5):
+        lone.beats(1, 1, 2)
+        assert 0 < bytes_sent(lone, 2) <= PROBE_BYTES_MAX
+    (probe,) = lone.sent(AppendEntries, 2)
+    lone.ack(2, match=match + len(probe.entries))
+    assert lone.sent(AppendEntries, 2)[-1].entries[-1].index == lone.last
+
+
+def test_a_peer_that_refuses_is_probed_with_little_data():
+    lone = LoneCore(terms=[1] * 2000).elected()
+    lone.hear(2, AppendReply(lone.state.term, None, 2001, 2))
+    assert lone.state.log.bytes > 3 * PROBE_BYTES_MAX and 0 < bytes_sent(lone, 2) <= PROBE_BYTES_MAX
+
+
+@pytest.mark.parametrize(("size", "count"), [(5000, 3), (100_000, 1)])
+def test_a_probe_with_entries_from_the_disk_is_small_too(size, count):
+    lone = LoneCore(terms=[1] * 10, base=11)
+    lone.state.first_stored = 2
+    lone.elected().hear(2, AppendReply(2, None, 11, 3))
+    assert lone.got("entries_wanted") == [EntriesWanted(2, 3)]
+    entries = tuple(entry(1, index, bytes(size)) for index in range(3, 12))
+    lone.call("entries_read", EntriesWanted(2, 3), LogId(1, 2), entries)
+    assert [append.entries for append in lone.sent(AppendEntries, 2)] == [entries[:count]]
