@@ -362,6 +362,16 @@ MACHINES = (
         (Edit("shardkv.machine.versioned", "    if time_ms < expires_ms <= now_ms:", "    if False:"),),
     ),
     Mutant(
+        "old-heartbeats-tell-the-time",
+        "a peer believes the time in the heartbeats that waited through its pause, and sets the group's time back",
+        (Edit("shardkv.raftlog.follower", "    if not state.reads_old_messages:", "    if True:"),),
+    ),
+    Mutant(
+        "woken-leader-knows-the-time",
+        "a leader that was paused votes with its own count of the time as if it were the group's, so keys expire early",
+        (Edit("shardkv.raftlog.election", "state.time_ms() if state.woke_at is None else 0", "state.time_ms()"),),
+    ),
+    Mutant(
         "time-moves-back",
         "a new leader begins with its own clock, whatever the log and the others say, and old times count again",
         (

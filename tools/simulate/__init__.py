@@ -6,6 +6,7 @@ A seed decides everything: the cluster's parameters, its load, which faults can 
     run                 runs one seed and gives the verdict. Begin to read here
     parameters          draws the random parameters of a world
     ledger              records what the state machines do, and checks it
+    group_time_check    compares a group's time with the true one
     catch_up_deadlines  pauses a time limit while a peer catches up
     phases              has the scripted scenarios that end a seed
     timeline            shows one seed's events as text or HTML

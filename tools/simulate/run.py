@@ -379,7 +379,13 @@ class SeedRun:
 
     async def _run_last_phases(self, phases: Sequence[Phase]) -> None:
         context = PhaseContext(
-            self.nemesis, self.clients, self.ledger, self.backups, self._use_every_key, self._reset_deadline
+            self.nemesis,
+            self.clients,
+            self.ledger,
+            self.backups,
+            self._use_every_key,
+            self._reset_deadline,
+            self._extend,
         )
         for phase in phases:
             if phase in COSTLY_PHASES and self.world._trace.count > 2 * self.params.events:
@@ -420,6 +426,10 @@ class SeedRun:
             + (STEP_LIMIT_EXTRA_COMMIT_TIMES + 2 * self._max_uncommitted()) * self.params.disk.commit_s[1]
         )
         self._step_limit.deadline = trio.current_time() + self._step_s
+
+    def _extend(self, seconds: float) -> None:
+        self._step_limit.deadline += seconds
+        self._whole_limit.deadline += seconds
 
     def _no_convergence_error(self, when: str) -> NoConvergence:
         """Return an error that says what the run was waiting for at the time `when`, which groups have no leader, and

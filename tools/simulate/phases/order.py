@@ -22,6 +22,7 @@ from shardkv.tools.simulate.phases import (
     expiry_and_lock_load,
     gray_failures,
     live_move,
+    long_absence,
     lost_leader,
     member_race,
     members,
@@ -57,6 +58,8 @@ class PhaseContext:
     restart_limit: Callable[[], None]
     """A function that restarts the current step's time limit. A step that first prepares a fault calls it, so that the
     time to recover counts from that fault."""
+    extend_limits: Callable[[float], None]
+    """A function that adds so many seconds to the limits of the current step and of the run, for a fault that long."""
 
 
 Phase = Callable[[PhaseContext], PhaseSteps]
@@ -254,5 +257,16 @@ def _operator_procedures(context: PhaseContext) -> PhaseSteps:
         yield from operator_procedures.ProceduresPhase(context.nemesis, context.nemesis.world.rng("operations")).steps()
 
 
-FINAL_PHASES: tuple[Phase, ...] = (_operator_procedures,)
-"""The phases that destroy the world's cluster, and therefore run only after it has been checked."""
+def _long_absence(context: PhaseContext) -> PhaseSteps:
+    world = context.nemesis.world
+
+    async def run() -> None:
+        context.extend_limits(long_absence.LONGEST_PHASE_S)
+        await long_absence.LongAbsencePhase(world, world.rng("long absence")).run()
+
+    yield "a group works after its peers were away for long", partial(_run_with_old_peers_paused, world, run)
+    context.nemesis.record_event(long_absence.PHASE_EVENT_NAME)
+
+
+FINAL_PHASES: tuple[Phase, ...] = (_operator_procedures, _long_absence)
+"""The phases that run after the world's cluster has been checked. The first destroys that cluster."""

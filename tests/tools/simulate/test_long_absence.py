@@ -1,0 +1,108 @@
+"""The phase in which peers are away for long, without the rest of a seed, and a group with peers of 1.1.0."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from shardkv.raftlog.messages import VoteReply
+from shardkv.raftlog.state import CoreState
+from shardkv.testing import Simulation, start_cluster
+from shardkv.tools.simulate.group_time_check import GroupTimeBroken
+from shardkv.tools.simulate.phases.long_absence import LONGEST_PHASE_S, LongAbsencePhase
+from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
+from shardkv.tools.testkit.sim_cluster.network import RELIABLE, NetConditions
+from shardkv.tools.testkit.sim_cluster.world import simulate
+from tests.support.campaigns import CAMPAIGN
+
+pytestmark = [pytest.mark.virtual, pytest.mark.slow]
+
+DELAYING = NetConditions(delay_s=(0.001, 0.05), reorder=0.05, reorder_s=(0.2, 0.6))
+
+
+def play(seed, *, tcp=False, net=RELIABLE, clocks_are_right=None):
+    async def body(world):
+        world._watch, world._turns_at_once = InvariantMonitor(), seed % 2 == 0
+        phase = LongAbsencePhase(world, world.rng("long absence"))
+        if clocks_are_right is not None:
+            phase.check.clocks_are_right = clocks_are_right
+        await phase.run()
+        return world._watch.marks
+
+    return simulate(body, seed=seed, tcp=tcp, net=net, limit_s=LONGEST_PHASE_S)
+
+
+def ignore_pauses(monkeypatch, peers):
+    """These peers do not notice their pauses. That is all in which the time of 1.1.0 differs."""
+    note_pause = CoreState._note_pause
+    monkeypatch.setattr(CoreState, "_note_pause", lambda state, now: state.me in peers or note_pause(state, now))
+
+
+@pytest.mark.parametrize(
+    ("seeds", "options"),
+    [
+        (4, {}),
+        (1, {"tcp": True}),
+        (2, {"net": DELAYING}),
+        pytest.param(200, {}, marks=CAMPAIGN),
+        pytest.param(50, {"net": DELAYING}, marks=CAMPAIGN),
+    ],
+)
+def test_the_time_of_the_group_stays_right(seeds, options):
+    assert sum(play(seed, **options).get("entries dropped after a pause", 0) for seed in range(seeds))
+
+
+@pytest.mark.parametrize(("clocks_are_right", "error"), [(True, "is off by -"), (False, "too late")])
+def test_the_check_finds_a_time_that_falls_behind(monkeypatch, clocks_are_right, error):
+    ignore_pauses(monkeypatch, range(5))
+    with pytest.RaisesGroup(pytest.RaisesExc(GroupTimeBroken, match=error), flatten_subgroups=True):
+        for seed in range(20):
+            play(seed, clocks_are_right=clocks_are_right)
+
+
+def test_the_check_finds_a_key_that_expires_early(monkeypatch):
+    promise = CoreState.promise
+
+    def vote_without_doubt(state, to, message, index=0):
+        if isinstance(message, VoteReply):
+            message = VoteReply(message.term, True, False, state.time_ms(), message.wall_ms, message.behind)
+        promise(state, to, message, index)
+
+    monkeypatch.setattr(CoreState, "promise", vote_without_doubt)
+    with pytest.RaisesGroup(pytest.RaisesExc(GroupTimeBroken, match="too early"), flatten_subgroups=True):
+        for seed in range(20):
+            play(seed, clocks_are_right=False)
+
+
+def seconds_that_a_key_loses(old_peers, third_is_paused):
+    """The first leader is paused while the time runs slow. It wakes after its successor was killed."""
+
+    async def trial(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=3, shards=1)
+        group, kv = cluster.group(1), cluster.client()
+        first = await group.wait_leader()
+        await kv.put("lease", b"", ttl=1000)
+        group.pause(first)
+        await trio.sleep(3)
+        second = await group.wait_leader()
+        (third,) = set(group.names) - {first, second}
+        ignore_pauses(monkeypatch, {"none": (), "first": (first,), "all": range(3)}[old_peers])
+        world.wall_offsets_s[group.names[second]] = -60.0
+        await trio.sleep(40)
+        await kv.put("lease", b"", ttl=100)
+        written = world.now()
+        group.crash(second)
+        if third_is_paused:
+            group.pause(third)
+        await trio.sleep(3 if third_is_paused else 6)
+        group.resume(first, third)
+        return 100 - await kv.ttl("lease") - (world.now() - written)
+
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        return Simulation(1, 200)(trial)
+
+
+def test_a_woken_peer_of_1_1_0_does_no_more_harm_beside_a_new_peer_that_doubts_its_time():
+    assert abs(seconds_that_a_key_loses("none", third_is_paused=True)) < 0.5
+    worst_of_old_peers_s = seconds_that_a_key_loses("all", third_is_paused=False)
+    assert 2 < seconds_that_a_key_loses("first", third_is_paused=True) < worst_of_old_peers_s + 0.5
