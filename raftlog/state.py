@@ -569,14 +569,16 @@ class CoreState:
         self.snapshots_installed = 0
         self.times_gone_back = 0
         """How often this peer has found, since it started, that its disk is an old copy."""
-        restarted = initial.boot > 1 or hard.mode is VotingMode.RECOVERING
-        self.quiet_until = now + config.election_max_s if restarted else now
-        # A new group has no leader that could still be alive, so nobody has to wait `election_min_s` for it.
-        self.election_deadline = self.quiet_until + self._timeout() - config.election_min_s
-        if self.membership.peers == (me,):
-            self.quiet_until = self.election_deadline = now  # nobody else to wait for
+        self._start_timers(now, restarted=initial.boot > 1 or hard.mode is VotingMode.RECOVERING)
         if self.term != hard.term:
             self.durability.hard_changed()
+
+    def _start_timers(self, now: float, *, restarted: bool) -> None:
+        self.quiet_until = now + self.config.election_max_s if restarted else now
+        # A new group has no leader that could still be alive, so nobody has to wait `election_min_s` for it.
+        self.election_deadline: float = self.quiet_until + self._timeout() - self.config.election_min_s
+        if self.membership.peers == (self.me,):
+            self.quiet_until = self.election_deadline = now  # nobody else to wait for
 
     def at(self, now: float) -> None:
         """Advance the core's clock to `now`. While a save is under way, the node calls at least every `election_min_s`
