@@ -73,6 +73,15 @@ def _offsets_at(journal: Sequence[Row], stored: Sequence[int] | None, time_ms: i
             end_group_ms, end_wall_ms = times
 
 
+def terms_led_ahead_of_wall_clock(journal: Sequence[Row]) -> set[int]:
+    """Return the terms that a peer led in a run in which it has found the group's time ahead of its wall clock."""
+    boots = set()
+    for line in journal:
+        if (times := parse_numbers_in_journal_line(line["name"], CLOCK_OFFSET_LINE)) and times[0] > times[1]:
+            boots.add(line["boot"])
+    return {line["term"] for line in journal if line["name"] == "leader" and line["boot"] in boots}
+
+
 def describe_offset_lines(run: Sequence[Row]) -> dict[int, str]:
     """Return the timeline's words for the `CLOCK_OFFSET_LINE` lines of one `run`, by their position in it. The steps by
     which the group's time makes up for an offset get none, except the last."""

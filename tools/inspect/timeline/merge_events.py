@@ -49,6 +49,7 @@ from shardkv.tools.inspect.text.formatting import (
     format_noun_with_numbers,
     format_ranges,
 )
+from shardkv.tools.inspect.timeline.clock_offsets import terms_led_ahead_of_wall_clock
 from shardkv.tools.inspect.timeline.event import Event as Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
 from shardkv.tools.inspect.timeline.journal_events import IMMEDIATE_STEP_DOWN_MS, journal_events, stray_error_event
@@ -312,6 +313,7 @@ def _clock_differences(
     }
     numbers = {trace.name: trace.head.peer for trace in group}
     close_terms = _terms_won_without_a_spare_vote(group, disks)
+    ahead_terms = {term for trace in group for term in terms_led_ahead_of_wall_clock(trace.journal)}
     for trace in group:
         began_ms = _run_beginnings(trace)
         for note in trace.journal:
@@ -329,8 +331,8 @@ def _clock_differences(
                 elif note["boot"] in began_ms:
                     yield trace.name, leader, began_ms[note["boot"]] - led_ms - MAX_VOTE_REQUEST_WAIT_MS, time_ms, term
         for run, later in pairwise(trace.runs):  # a leader has the entries of earlier terms before it is elected
-            # An entry has its leader's time, so both leaders must be known to compare their clocks.
-            if run["term"] in won and later["term"] in won:
+            # An entry has the group's time. Unless that was ahead, its leader's wall clock showed at least as much.
+            if run["term"] in won and later["term"] in won and run["term"] not in ahead_terms:
                 behind, led_ms = won[later["term"]]
                 yield won[run["term"]][0], behind, run["to_ms"] - led_ms, run["to_ms"], run["term"]
 

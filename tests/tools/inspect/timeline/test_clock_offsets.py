@@ -150,6 +150,43 @@ def test_what_misdates_no_write_gives_no_warning(
     assert warned_seconds(tmp_path, range(0, 60, 3)) == []
 
 
+async def restart_leader(cluster: SimCluster) -> None:
+    group = cluster._group(1)
+    leader = await group.wait_leader()
+    group.crash(leader)
+    await trio.sleep(3)
+    group.start(leader)
+
+
+def clock_events(folder: Path) -> list[tuple[str, str]]:
+    return [(event.peer, event.text) for event in disks.open(folder).timeline() if event.kind == "clock"]
+
+
+@pytest.mark.medium
+def test_clocks_that_were_set_back_together_are_not_said_to_differ(tmp_path: Path) -> None:
+    async def story(cluster: SimCluster) -> None:
+        await set_clocks(cluster, -3600)
+        await restart_leader(cluster)
+
+    play(tmp_path, story)
+    assert [text.split(" by ")[0] for _, text in clock_events(tmp_path)] == ["its clock went back"] * 3
+
+
+@pytest.mark.medium
+def test_an_election_shows_the_follower_whose_clock_is_a_day_ahead(tmp_path: Path) -> None:
+    wrong = []
+
+    async def story(cluster: SimCluster) -> None:
+        follower = (await cluster._group(1).wait_leader() + 1) % 3
+        wrong.append(f"server-1-{follower}")
+        await set_clocks(cluster, 86_400, follower)
+        await restart_leader(cluster)
+
+    play(tmp_path, story)
+    told = {(peer, text.split(", ")[-1]) for peer, text in clock_events(tmp_path)}
+    assert told == {(*wrong, "by 24.0 h or more")}
+
+
 def offset_line(wall_ms: int, offset_ms: int) -> JournalRecord:
     return journal_record(wall_ms, CLOCK_OFFSET_LINE.format(NOON_MS + wall_ms + offset_ms, NOON_MS + wall_ms), 1)
 
