@@ -76,14 +76,15 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
             unwritten = failure  # the verdict is still worth printing
     elif any(peer.gid and peer.last for peer in found.peers):  # only the log of a shard group has clients' writes
         further = command("shardkv inspect", *directories, html="verdict.html")
+    caveats = report.caveats if report else []
     if as_json:
         print_json(_as_json(found, further, is_plain=report is None))
-        for gap in filter(None, [*found.gaps, found.trimmed]):
+        for gap in filter(None, [*found.gaps, found.trimmed, *map(escape_unprintable, caveats)]):
             click.echo(gap, err=True)
     elif all(peer.gid is None for peer in found.peers) and [one.severity for one in found.findings] == ["unchecked"]:
         click.echo(escape_unprintable(f"Nothing could be checked: {finding_title(found.findings[0], found)}"))
     else:
-        for line in verdict_lines(found, further, report.caveats if report else ()):
+        for line in verdict_lines(found, further, caveats):
             click.echo(_wrap_line(escape_unprintable(line)))
     if report is not None:
         for limit in report.limits:

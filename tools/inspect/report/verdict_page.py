@@ -26,7 +26,8 @@ from shardkv.tools.inspect.cluster.scenario_record import (
     read_record,
 )
 from shardkv.tools.inspect.history.write_activity import WriteActivity, read_activity
-from shardkv.tools.inspect.incidents.unusual_writes import mass_write_incidents
+from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS
+from shardkv.tools.inspect.incidents.unusual_writes import MIN_KEYS_FOR_INCIDENT, mass_write_incidents
 from shardkv.tools.inspect.messages.progress import no_progress
 from shardkv.tools.inspect.report.call_effects import join_calls_with_logs
 from shardkv.tools.inspect.report.calls_page import page_with_calls
@@ -182,7 +183,10 @@ def _search_caveats(activity: WriteActivity, directory: Path) -> Iterator[str]:
     """Yield sentences that say which writes the search for mass writes does not cover."""
     if activity.ticks:  # only the log of a shard group has clients' writes
         history = command("shardkv inspect history", directory)
-        yield f"Loops of single puts or transactions may be missed. `{history}` lists them."
+        yield (
+            f"Loops of single puts or transactions may be missed. So may runs of fewer than {MIN_KEYS_FOR_INCIDENT} "
+            f"keys, and deletes more than {MAX_PAUSE_IN_RUN_MS // 1000} s apart. `{history}` lists them."
+        )
     if activity.compacted:
         before = f" before {format_time(known_ms)}" if (known_ms := activity.complete_from_ms) else ""
         yield f"Mass writes{before} may be missed, because older entries are compacted."

@@ -170,6 +170,18 @@ def test_the_terminal_and_the_page_name_the_command_that_lists_a_loop_of_puts(tm
     assert line.startswith("Loops of single puts or transactions may be missed.")
     assert "put: overwrote 100" in run(*shlex.split(line.split("`")[1])[2:])[1]
     assert line in report_of(folder).page().doubts
+    _, out, err = run(folder, "--html", tmp_path / "page.html", "--json")
+    assert line in err.splitlines() and json.loads(out)["incidents"]["found"] == []
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("apart_ms", "count"), [(5, 99), (10_500, 100)], ids=["few", "slow"])
+def test_the_terminal_says_which_deletes_are_no_incident(tmp_path, apart_ms, count):
+    folder = write_group(tmp_path / "disks", USERS + every(apart_ms, count, lambda n: p.Delete(b"user/%04d" % n)))
+    out = run(folder, "--html", tmp_path / "page.html")[1]
+    assert "deleted" not in out and "fewer than 100 keys, and deletes more than 10 s apart" in out
+    runs = map(json.loads, run("history", folder, "--json")[1].splitlines())
+    assert sum(one.get("removed", 0) for one in runs) == count
 
 
 @pytest.mark.medium
