@@ -299,7 +299,7 @@ def stale_disk_start_findings(
         suspects = tuple(disk.label for disk, _ in relapsed)
         yield peer_findings.majority_on_stale_disks(group, suspects, in_doubt=2 * certain <= group.size)
     for disk, events in relapsed:
-        yield peer_findings.started_on_stale_disk(disk, events.stale_starts[-1])
+        yield peer_findings.started_on_stale_disk(disk, events.stale_starts)
 
 
 def _has_certain_stale_start(events: EventLogSummary) -> bool:

@@ -215,10 +215,10 @@ def missing_event_logs(bare: Sequence[InspectedDisk]) -> Finding:
 
 
 def event_logs_without_start(files: Sequence[Path]) -> Finding:
-    """Report logs of events that have no "recovered" event."""
+    """Report logs of events that have no valid "recovered" event."""
     peers = pluralize(len(files), "peer")
     text = f"{peers} whose log of events has no start: an old copy of a disk may not show. Errors in it are reported"
-    evidence = tuple(f'{file} has no "recovered" event' for file in files)
+    evidence = tuple(f'{file} has no valid "recovered" event' for file in files)
     advice = (
         "If you have shortened such a file, put its beginning back. Otherwise the peer's next start adds the event, "
         "provided that `shardkv serve` has --json."
@@ -254,12 +254,14 @@ def majority_on_stale_disks(group: ReplicaGroup, suspects: tuple[str, ...], *, i
     return Finding("unchecked", "went-back", group.place, text, suspects, advice=advice)
 
 
-def started_on_stale_disk(disk: InspectedDisk, stale_start: StaleDiskStart) -> Finding:
-    """Report that one peer was started on an old copy."""
+def started_on_stale_disk(disk: InspectedDisk, stale_starts: Sequence[StaleDiskStart]) -> Finding:
+    """Report the latest time that one peer was started on an old copy, and count the earlier ones."""
+    *earlier, stale_start = stale_starts
     text = f"at {format_time(stale_start.time_ms)} it was started on an old copy: {stale_start.text}"
     if stale_start.ahead:
         text += ", unless that was a new disk whose first start is not in its log"
-    return Finding("note", "went-back", str(disk.place), text)
+    evidence = (f"its log of events has {pluralize(len(earlier), 'earlier start')} on an old copy",) if earlier else ()
+    return Finding("note", "went-back", str(disk.place), text, evidence=evidence)
 
 
 # --- what crashes leave -----------------------------------------------------------------------------------------------

@@ -71,7 +71,7 @@ class EventLogSummary:
     `boot` (the number of starts) and `term` are what the peer found on its disk at its latest start, at `time_ms`.
     `term` is higher if the peer has been the leader since. `deaths` are the fatal errors, oldest first, and `dead` is
     true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable`
-    says why the file could not be read. `lacks_start` is true if it was read, and has no "recovered" event.
+    says why the file could not be read. `lacks_start` is true if it was read, and has no valid "recovered" event.
     """
 
     file: Path
@@ -93,7 +93,8 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
         return None
     file = log_file(directory.parent, directory.name)
     try:
-        with file.open(encoding="utf-8", errors="replace") as stream:
+        # An editor may have added a byte order mark.
+        with file.open(encoding="utf-8-sig", errors="replace") as stream:
             return _summarize_events(file, _lines_that_matter(stream))
     except (FileNotFoundError, NotADirectoryError):
         return None
@@ -192,7 +193,8 @@ def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
             term = _int_field(event, "term")
             began_ms = time_ms
             running = True
-            lacks_start = False
+            # A kvsrv has no number. Anything else was rewritten by another tool, and cannot be compared with the disk.
+            lacks_start &= not isinstance(event.get("boot"), int | None)
         elif kind == "leader":
             # A peer stores its term before it leads, so its next start must find at least this one.
             term = _int_field(event, "term")

@@ -154,6 +154,16 @@ def test_any_event_dates_a_run_and_shows_that_a_traceback_was_survived(tmp_path:
     ]
 
 
+@pytest.mark.parametrize(("boot", "is_start"), [(3, True), (None, True), ("3", False), (3.0, False)])
+def test_a_start_whose_number_cannot_be_read_does_not_count(tmp_path: Path, boot: object, is_start: bool) -> None:
+    assert write_and_read(tmp_path, as_line(start_event(0, 3) | {"boot": boot})).lacks_start != is_start
+
+
+def test_a_byte_order_mark_does_not_hide_the_first_start(tmp_path: Path) -> None:
+    content = two_runs_with_tracebacks()
+    assert write_and_read(tmp_path, b"\xef\xbb\xbf" + content) == write_and_read(tmp_path, content)
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "filler",

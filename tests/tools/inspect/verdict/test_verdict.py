@@ -338,6 +338,14 @@ def test_a_log_of_events_without_a_start_gets_a_note_and_its_errors_are_reported
     assert out.startswith("1 fault." if has_died else "Fine: the disks that were read show no loss.")
 
 
+def test_the_note_about_a_start_on_an_old_copy_counts_the_earlier_ones(tmp_path: Path) -> None:
+    write_group(tmp_path, [(10, Put(b"key", b"value"))], [()] * 3)
+    for count in (1, 3):
+        write_event_log(tmp_path, "server-1-0", *(start_event(ms, 2) for ms in range(count + 1)))
+        (note,) = (found for found in judge([tmp_path]).findings if found.kind == "went-back")
+        assert note.evidence == (("its log of events has 2 earlier starts on an old copy",) if count == 3 else ())
+
+
 @pytest.mark.process
 def test_a_disk_that_knows_fewer_starts_than_the_peers_own_log_went_back(cluster: Path) -> None:
     later_ms = read_disk_facts([cluster / "server-1-1"])[0].facts.journal[-1].time_ms + 1
