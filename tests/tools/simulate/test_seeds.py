@@ -105,7 +105,7 @@ def test_a_run_ends_after_the_phase_that_is_named_and_is_still_judged(monkeypatc
     for until, expected in {
         "liveness": ["judged"],
         "downtime": ["_drill", "_downtime", "judged"],
-        None: [*every, "judged", "_operator_procedures"],
+        None: [*every, "judged", "_operator_procedures", "_long_absence"],
     }.items():
         played.clear()
         assert (run_seed(QUICK, until=until).verdict, played) == ("passed", expected)
