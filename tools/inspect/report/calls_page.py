@@ -102,9 +102,10 @@ def _position(axis: Axis, time_ms: float | None) -> float:
 def _maybe_card(maybes: Sequence[JoinedCall], record: ScenarioRecord, axis: Axis) -> Card:
     last, excerpts = maybes[-MAX_DETAILS:], record.client_calls.excerpts
     sources, first = dict.fromkeys(one.call.source for one in last), _position(axis, last[0].call.begin_ms)
+    cut = f" The details are of the last {len(last)}." if len(last) < len(maybes) else ""
     return Card(
         maybe_title(maybes),
-        f"{listed(list(dict.fromkeys(one.place for one in maybes)))}.",
+        f"{listed(list(dict.fromkeys(one.place for one in maybes)))}.{cut}",
         tone="warn",
         during=(first, first),
         label=maybe_errors(maybes),

@@ -122,6 +122,14 @@ def test_the_terminal_names_the_last_calls_that_raised_maybe_and_took_effect():
     assert len(lines) == 3 and "entry 49" in lines[-1]
 
 
+@pytest.mark.parametrize(
+    ("count", "ending"), [(20, "jobs.py:17."), (21, "jobs.py:17. The details are of the last 20.")]
+)
+def test_the_card_of_such_calls_says_if_it_has_the_details_of_only_some(count, ending):
+    card = page_of([(add(n, error="Maybe"), [changed(n, "1", "2")]) for n in range(count)]).incidents[1]
+    assert card.text.endswith(ending) and len(card.details) == 20
+
+
 def test_a_call_with_many_writes_shows_that_of_the_key_read_last_and_counts_the_rest():
     writes = [*(changed(n, "1", "2", f"k{n}") for n in range(6)), WriteEffect(NO_ENTRY)]
     page = page_of([(add(1000, "k", error="Maybe"), writes), (get(5000, "k5"), [])])
