@@ -112,7 +112,9 @@ def maybe_errors(maybes: Sequence[JoinedCall]) -> str:
 
 def maybe_title(maybes: Sequence[JoinedCall]) -> str:
     """Return the heading for the calls that got no answer and took effect."""
-    return f"{pluralize(len(maybes), 'call')} raised {maybe_errors(maybes)}, and took effect"
+    # A cancelled call that was the last of its line is not among them.
+    at_least = "" if maybe_errors(maybes) == "Maybe" else "At least "
+    return f"{at_least}{pluralize(len(maybes), 'call')} raised {maybe_errors(maybes)}, and took effect"
 
 
 def maybe_lines(calls: RecordedCalls, effects: CallEffects) -> list[str]:

@@ -55,6 +55,8 @@ def _why_alike(old: KeptValue, new: KeptValue) -> str:
         return f" (the first {MAX_KEPT_BYTES} bytes are equal; the rest was not compared)" if is_cut else ""
     if is_cut:
         return f" (the first {MAX_KEPT_BYTES} bytes differ only in a hidden part; the rest was not compared)"
+    if _hidden_text(*old, str) == _hidden_text(*new, str):  # alike even if nothing is hidden
+        return " (one is binary, the other is text)"
     return " (they differ only in a hidden part)"
 
 

@@ -169,12 +169,12 @@ CANCELLED = (add(2000, error="Cancelled", next_call=1), [changed(4, "none", "5")
 def test_a_cancelled_write_that_took_effect_is_named_if_its_line_called_again():
     pairs = [CANCELLED, REPEATED_ADD[3]]
     assert maybe_lines(*recorded(pairs)) == [
-        "1 call raised Cancelled, and took effect:",
+        "At least 1 call raised Cancelled, and took effect:",
         "  add(n, 5) at jobs.py:17: took effect, entry 4: none -> 5",
     ]
     page = page_of(pairs)
     assert page.incidents[1].label == "Cancelled" and "Maybe" not in PageContents(page.html()).words
-    assert page_of([CANCELLED, REPEATED_ADD[1]]).incidents[1].title.startswith("2 calls raised Maybe or Cancelled")
+    assert page_of([CANCELLED, REPEATED_ADD[1]]).incidents[1].title.startswith("At least 2 calls raised Maybe or")
 
 
 @pytest.mark.parametrize(
