@@ -1,9 +1,10 @@
-"""Plant bugs of recovery one at a time, and count those that the README's test or one in docs/examples/recovery finds.
+"""Plant bugs one at a time, and count those that the README's test or a test in docs/examples finds.
 
-    python -m tests.mutants.recovery [--bugs FILE] [--test TEST]... [--half sim|real] [--no-sweep] [NAME ...]
+    python -m tests.mutants.recovery [--bugs FILE] [--test TEST]... [OPTION ...] [NAME ...]
 
-FILE defines a list `BUGS`, as recovery_bugs.py does. TEST is life (the default), restarts, late_cancel or readme. With
-several, a bug counts if any of them finds it. No source file is changed. The exit code is 1 if a bug survives.
+FILE defines a list `BUGS`, as recovery_bugs.py (the default) and protocol_bugs.py do. TEST is life (the default),
+restarts, late_cancel, protocol or readme. With several, a bug counts if any of them finds it. No source file is
+changed. The exit code is 1 if a bug survives.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ EXAMPLES = ROOT / "docs/examples/recovery"
 
 def example(name: str) -> Path:
     """Return the file with the test of this name."""
-    return ROOT / "README.md" if name == "readme" else EXAMPLES / f"test_{name}.py"
+    elsewhere = {"readme": ROOT / "README.md", "protocol": ROOT / "docs/examples/controllers/test_protocol.py"}
+    return elsewhere.get(name, EXAMPLES / f"test_{name}.py")
 
 
 def _source_of(test: Path) -> str:
@@ -63,7 +65,7 @@ def failure_with(bug: Mutant, test: Path, half: str, *options: str) -> str:
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join([folder, str(ROOT)]), "PYTEST_ADDOPTS": ""}
         environment.pop("PYTEST_DISABLE_PLUGIN_AUTOLOAD", None)
         done = subprocess.run(
-            [*command, "-k", f"[{half}", *options],
+            [*command, "-k", "[real" if half == "real" else "not [real", *options],  # `shardkv_sim` has no halves
             cwd=folder,
             env=environment,
             capture_output=True,
@@ -84,9 +86,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help="try only these bugs")
     parser.add_argument("--bugs", default=str(Path(__file__).with_name("recovery_bugs.py")), metavar="FILE")
-    parser.add_argument("--test", choices=("life", "restarts", "late_cancel", "readme"), action="append")
+    parser.add_argument("--test", choices=("life", "restarts", "late_cancel", "protocol", "readme"), action="append")
     parser.add_argument("--half", choices=("sim", "real"), default="sim")
-    parser.add_argument("--no-sweep", action="store_true", help="run the life once: a survivor takes only seconds")
+    points = parser.add_mutually_exclusive_group()
+    points.add_argument("--no-sweep", action="store_true", help="run the life once: a survivor takes only seconds")
+    points.add_argument("--all-points", action="store_true", help="try every point of a sweep, instead of its sample")
     parser.add_argument("--check", action="store_true", help="only check that the bugs can be planted")
     given = parser.parse_args()
     try:
@@ -103,7 +107,7 @@ def main() -> int:
         if failure := failure_with(Mutant("none", "", ()), test, given.half, "--sim-points=none"):
             parser.error(f"{test.name} fails without a bug: {failure}")
     found = 0
-    options = ["--sim-points=none"] if given.no_sweep else []
+    options = ["--sim-points=none"] if given.no_sweep else ["--sim-points=all"] if given.all_points else []
     for bug in bugs:
         failure = next(filter(None, (failure_with(bug, test, given.half, *options) for test in tests)), "")
         found += bool(failure)
