@@ -84,6 +84,14 @@ def test_a_peer_that_was_cut_off_for_long_does_not_decide_alone() -> None:
     assert clock.time_ms() == DAY_MS + 550_000
 
 
+@pytest.mark.parametrize(("was_paused", "wanted_ms"), [(False, 0), (True, -50_000)])
+def test_a_winner_that_was_paused_does_not_decide_alone(was_paused: bool, wanted_ms: int) -> None:
+    clock = Host(DAY_MS).clock(StoredTime(DAY_MS, DAY_MS))
+    clock.begin(0, [])
+    clock.begin(0, walls(-50_000), was_paused=was_paused)
+    assert clock.time_ms() == DAY_MS + wanted_ms
+
+
 @pytest.mark.parametrize(("advanced_ms", "downtime_ms"), [(7_000, 7_000), (-DAY_MS, 0)])
 def test_downtime_is_what_the_own_wall_clock_has_advanced(advanced_ms: int, downtime_ms: int) -> None:
     host = Host(5 * DAY_MS + advanced_ms)

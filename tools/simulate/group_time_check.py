@@ -11,7 +11,7 @@ from math import inf
 
 import trio
 
-from shardkv.raftlog.group_clock import MAX_SLEW_RATE
+from shardkv.raftlog.group_clock import MAX_SLEW_RATE, TIME_FRESH_FOR_S
 from shardkv.raftlog.machine import encode_operations
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
@@ -44,6 +44,7 @@ class GroupTimeCheck:
         self._term, self._error_before_term_s = 0, 0.0
         self._had_entry_at = dict.fromkeys(group.names, world.now())
         """For each peer, the true time of the last checked entry that it had at once."""
+        self._last_writer: Node | None = None
         self._earliest_s, self._latest_s = -inf, inf
         """The group's time must lie between two lines with the slowest and the fastest rate, which begin at the
         last committed entry. These are their values at the true time 0."""
@@ -86,6 +87,7 @@ class GroupTimeCheck:
             self._check(at.term, true_s, (time_ms - START_WALL_TIME_MS) / 1000)
             holders = [number for number, peer in self._group.peers.items() if peer.node.core.state.log.last >= at]
             self._had_entry_at.update(dict.fromkeys(holders, true_s))
+            self._last_writer = node
         return is_committed
 
     def _check(self, term: int, true_s: float, group_s: float) -> None:
@@ -93,9 +95,7 @@ class GroupTimeCheck:
         allowed_s, miscounted_s = ROUNDING_S, 0.0
         if term > self._term:
             self._term, self._error_before_term_s, allowed_s = term, self.worst_error_s, self.allowed_s
-            # If no voter knows the time, the earlier of two guesses counts, because a late expiry does less harm than an
-            # early one. A peer that was away while the time ran fast guesses too early.
-            miscounted_s = MAX_SLEW_RATE * (max(self._had_entry_at.values()) - min(self._had_entry_at.values()))
+            miscounted_s = self._miscounted_s(true_s)
         where = f"in term {term} of group {self._group._gid}"
         error_s = group_s - true_s
         self.worst_error_s = max(self.worst_error_s, abs(error_s))
@@ -107,3 +107,13 @@ class GroupTimeCheck:
         if (late_s := self._earliest_s - slowest_s) > allowed_s + miscounted_s:
             raise GroupTimeBroken(f"{where} a key would expire {late_s:.1f} s too late")
         self._earliest_s, self._latest_s = slowest_s, fastest_s
+
+    def _miscounted_s(self, true_s: float) -> float:
+        """Return how far the election before `true_s` may have set the time back. If no voter knows the time, the earlier
+        of two guesses counts, because a late expiry does less harm than an early one. A peer that was away while the time
+        ran fast guesses too early."""
+        last_entry_s = max(self._had_entry_at.values())
+        has_restarted = all(peer.node is not self._last_writer for peer in self._group.peers.values())
+        if true_s - last_entry_s < TIME_FRESH_FOR_S - 1 and not has_restarted:
+            return 0.0  # some voter had that entry, and knows the time
+        return MAX_SLEW_RATE * (last_entry_s - min(self._had_entry_at.values()))

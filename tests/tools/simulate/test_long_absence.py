@@ -106,3 +106,28 @@ def test_a_woken_peer_of_1_1_0_does_no_more_harm_beside_a_new_peer_that_doubts_i
     assert abs(seconds_that_a_key_loses("none", third_is_paused=True)) < 0.5
     worst_of_old_peers_s = seconds_that_a_key_loses("all", third_is_paused=False)
     assert 2 < seconds_that_a_key_loses("first", third_is_paused=True) < worst_of_old_peers_s + 0.5
+
+
+def test_a_crash_just_after_a_pause_does_not_make_the_woken_peers_guesses_count():
+    """Few seeds of the phase meet this: the time runs slow, and the two peers that have missed it are most of the voters."""
+
+    async def trial(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=5, shards=1)
+        group, kv = cluster.group(1), cluster.client()
+        leader = await group.wait_leader()
+        paused = sorted(group.names.keys() - {leader})[:2]
+        await kv.put("lease", b"", ttl=1000)
+        await trio.sleep(1)
+        world.wall_offsets_s[group.names[leader]] = -60.0
+        group.pause(*paused)
+        await trio.sleep(30)
+        await kv.put("lease", b"", ttl=100)
+        written = world.now()
+        group.resume(*paused)
+        await trio.sleep(0.05)
+        group.crash()
+        await trio.sleep(1)
+        group.start(leader, *paused)
+        return 100 - await kv.ttl("lease") - (world.now() - written)
+
+    assert Simulation(1, 200)(trial) < 0.5
