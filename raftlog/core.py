@@ -58,6 +58,7 @@ from shardkv.raftlog.messages import (
 from shardkv.raftlog.state import (
     NO_EFFECTS,
     PROBE_PRESUMED_LOST,
+    TURNS_AFTER_PAUSE,
     Candidate,
     CoreState,
     Effects,
@@ -103,6 +104,8 @@ class RaftCore:
             stalls_at = state.durability.in_flight_since + state.config.storage_stall_s
             # Regular calls during a save let `CoreState.at` tell a paused process from a slow disk.
             due = min(stalls_at, state.now + state.config.election_min_s)
+        if state.reads_old_messages:
+            due = min(due, state.now + state.config.heartbeat_s / TURNS_AFTER_PAUSE)
         match state.role:
             case Leader() as leader:
                 # At `ask_due` an append is late, and at `read_due` a read. Each needs an extra heartbeat.
@@ -113,13 +116,14 @@ class RaftCore:
                     due = min(due, saving_since + state.config.storage_slow_s)
                 if leader.transfer_to is not None:  # `transfer_until` keeps its value after a hand-over has failed
                     due = min(due, leader.transfer_until)
-            # `on_time` ignores the timers of a peer that may not campaign, so they would be due again and again.
+            # `on_time` ignores the timers of a peer that may not campaign, so they would be due again and again. It
+            # needs regular calls all the same, or it would take a silent leader for a pause of its own.
+            case Follower() | Candidate() if not state.may_campaign:
+                due = due if state.stalled else min(due, state.call_due)
             case Follower():
-                if state.may_campaign:
-                    due = min(due, state.election_deadline, failover.pre_vote_deadline(state))
+                due = min(due, state.election_deadline, failover.pre_vote_deadline(state))
             case Candidate(ask_due=ask_due):
-                if state.may_campaign:
-                    due = min(due, state.election_deadline, ask_due, failover.pre_vote_deadline(state))
+                due = min(due, state.election_deadline, ask_due, failover.pre_vote_deadline(state))
         return due
 
     def on_time(self, now: float) -> None:
@@ -283,7 +287,7 @@ class RaftCore:
         match message:
             case RequestVote():
                 election.on_request_vote(state, sender, message, now)
-            case VoteReply(pre=False) if state.reads_old_messages:
+            case VoteReply(granted=True, pre=False) if state.reads_old_messages:
                 state.mark("vote dropped after a pause")  # its time may be old; the candidate asks again
             case VoteReply():
                 # True means that this reply has completed a majority.

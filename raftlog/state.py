@@ -497,6 +497,10 @@ STATELESS_ELECTION_DELAY_FACTOR = 8
 """A peer without a state waits this many times longer before it campaigns, because others can serve clients."""
 
 
+TURNS_AFTER_PAUSE = 4
+"""A woken peer distrusts messages for one heartbeat interval, and for at least this many calls of its core."""
+
+
 class CoreState:
     """The state of one core.
 
@@ -555,7 +559,7 @@ class CoreState:
         self.voters: dict[PeerId, VoterClockOffsets] = {}
         """What the peers that voted for this one last said about the time."""
         self.woke_at: float | None = None
-        """When this process woke from a pause, on the clock of `now`. It is None again once this peer has heard the
+        """When this process woke from a pause, plus its stalls just afterwards. It is None again once this peer has heard the
         time from a leader, or a majority has confirmed its lead. Until then its time is only a guess."""
         self.outbox: list[Envelope] = []
         self.reads_done: list[ReadDone] = []
@@ -585,6 +589,9 @@ class CoreState:
         (see `RaftCore.deadline`). A gap of twice that means that this process did not run. Then its disk did not work
         either, so the gap does not count as time of the save."""
         gap = now - self.now
+        # A process that stalls again just after its pause has not read its sockets meanwhile.
+        if self.woke_at is not None and self.reads_old_messages:
+            self.woke_at += max(gap - self.config.heartbeat_s / TURNS_AFTER_PAUSE, 0)
         if gap > self.config.heartbeat_s:
             since = self.durability.in_flight_since
             if since is not None and gap > 2 * self.config.election_min_s:
@@ -595,16 +602,19 @@ class CoreState:
     def _note_pause(self, now: float) -> None:
         """Set `woke_at` if this peer's timer is so late that another peer may have timed out. A leader also adds a
         journal line."""
-        if isinstance(self.role, Leader):
-            due = max(self.role.next_heartbeat, self.now)
-        else:
-            # During a save, the node calls only every `election_min_s`. A peer that may not campaign has no timer, so
-            # it takes any such silence for a pause. That costs it one heartbeat.
-            due = max(self.election_deadline, self.now + self.config.election_min_s)
-        if (late_s := now - due) > self.config.election_min_s - self.config.heartbeat_s:
+        if (late_s := now - self.call_due) > self.config.election_min_s - self.config.heartbeat_s:
             self.woke_at = now
             if isinstance(self.role, Leader):
                 self.note(f"{PAUSED_LINE_PREFIX}{round(1000 * late_s)}")
+
+    @property
+    def call_due(self) -> float:
+        """The time by which the node calls this core again, even if no message comes (see `RaftCore.deadline`)."""
+        if isinstance(self.role, Leader):
+            return max(self.role.next_heartbeat, self.now)
+        # A candidate asks again much sooner than its election times out.
+        timeout = self.election_deadline if isinstance(self.role, Follower) else self.now
+        return max(timeout, self.now + self.config.election_min_s)
 
     @property
     def reads_old_messages(self) -> bool:

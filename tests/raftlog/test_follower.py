@@ -154,9 +154,10 @@ def test_only_a_peer_that_can_lead_takes_the_lead_that_it_is_offered(make, campa
     assert len(lone.hear(1, TransferNow(lone.state.term))) == 2 * campaigns
 
 
-def test_a_peer_that_may_not_campaign_sets_no_timer():
+def test_a_peer_that_may_not_campaign_has_only_the_timer_that_shows_a_pause():
     for lone in (LoneCore(hard=FORMING), LoneCore(hard=recovering(LogId(1, 9)))):
-        assert lone.core.deadline() == float("inf") and not lone.wait(99)
+        for _ in range(200):
+            assert not lone.wait(lone.core.deadline() - lone.now) and lone.core.deadline() >= lone.now + 0.5
     lone = LoneCore()
     lone.saves = False
     lone.hear(1, TransferNow(1))

@@ -11,6 +11,13 @@ from tests.raftlog.lone_core import LoneCore, entry
 APPEND = AppendEntries(1, LogId(1, 2), (entry(1, 3),), 1, 0)
 
 
+def run_for(lone, seconds):
+    """Let time pass without a pause: the core is called at each of its deadlines."""
+    end = lone.now + seconds
+    while lone.now < end:
+        lone.wait(min(lone.core.deadline(), end) - lone.now)
+
+
 def follower(**options):
     """A follower of peer 1, and the times that it has believed."""
     lone, believed = LoneCore(terms=[1], **options), []
@@ -29,7 +36,7 @@ def test_a_woken_follower_answers_the_heartbeats_that_have_waited_but_does_not_b
         lone.call("on_partial_message", 1)
     lone.hear(1, Heartbeat(1, 0, 5, time_ms=1100))
     assert [reply.context for reply in lone.sent(HeartbeatReply)] == [5]
-    lone.now += lone.state.config.heartbeat_s
+    run_for(lone, lone.state.config.heartbeat_s)
     lone.hear(1, Heartbeat(1, 0, time_ms=31_125))
     assert believed == [1000, 31_125]
 
@@ -53,6 +60,33 @@ def test_a_peer_without_an_election_timer_notices_its_pause_too():
     assert (lone.state.term, believed) == (2, [1000])
 
 
+def test_a_peer_without_an_election_timer_does_not_take_silence_for_a_pause():
+    lone, _ = follower()
+    lone.state.slow = True
+    run_for(lone, 30)
+    lone.hear(1, APPEND)
+    assert lone.last == 3
+
+
+def test_a_peer_that_stalls_again_and_again_believes_a_heartbeat_only_after_some_turns():
+    lone, believed = follower()
+    lone.now += 30
+    for turn in range(5):
+        lone.hear(1, Heartbeat(1, 0, time_ms=1100 + turn))
+        lone.now += 0.25
+    assert believed == [1000, 1104]
+
+
+def test_a_candidate_notices_a_pause_within_a_long_election_timeout():
+    lone = LoneCore()
+    lone.time_out()
+    lone.hear(1, VoteReply(2, True, pre=True))
+    lone.state.election_deadline = lone.now + 5  # as after several elections that have failed
+    lone.now += 4
+    lone.hear(1, VoteReply(2, True, False, 1000, 1000))
+    assert not lone.leads
+
+
 def test_a_stall_within_the_election_timeout_loses_nothing():
     lone, believed = follower()
     lone.now = lone.state.election_deadline + 0.3
@@ -66,7 +100,7 @@ def test_a_woken_peer_votes_at_once_but_only_with_a_guess_of_the_time():
     lone.now += 30
     (reply,) = lone.hear(2, RequestVote(2, LogId(1, 2)))
     assert (reply.granted, reply.time_ms) == (True, 0)
-    lone.now += 0.125
+    run_for(lone, 0.125)
     lone.hear(2, Heartbeat(2, 0, time_ms=31_125))
     (reply,) = lone.hear(1, RequestVote(3, LogId(2, 3), transfer=True))
     assert (reply.granted, reply.time_ms) == (True, 7)
@@ -81,7 +115,7 @@ def test_a_woken_candidate_asks_again_for_the_votes_that_have_waited():
     assert not lone.leads and not lone.state.voters
     lone.wait(0)
     lone.hear(1, VoteReply(3, True, pre=True))
-    lone.wait(0.125)
+    run_for(lone, 0.125)
     assert lone.told(RequestVote) == [1, 2]
     lone.hear(1, VoteReply(3, True, False, 31_125, 31_125))
     assert lone.leads
