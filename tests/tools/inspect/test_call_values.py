@@ -55,6 +55,10 @@ def test_bytes_that_are_replaced_by_their_own_hex_have_no_hidden_part():
     assert shown(b"\0\xff", b"0x00ff") == ("0x00ff", "0x00ff (one is binary, the other is text)")
 
 
+def test_a_newline_that_is_replaced_by_its_escape_is_not_called_hidden():
+    assert shown(b"a\nb", b"a\\nb")[1].endswith("(they differ, but look alike here)")
+
+
 def test_a_difference_within_tokens_is_only_mentioned(hide):
     old, new = (f"token {token} ".encode() for token in (TOKEN, OTHER_TOKEN))
     assert shown(old, new, hide) == ("token (hidden) ", "token (hidden)  (they differ only in a hidden part)")

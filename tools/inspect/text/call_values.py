@@ -45,6 +45,8 @@ def show_change(old: KeptValue | None, new: KeptValue | None, hide: Callable[[st
         start = 0
     start -= start % 2  # a byte in hex has two digits
     before, after = _excerpt(old_text, old, start), _excerpt(new_text, new, start)
+    if before == after:  # a newline, for example, and a backslash with an n
+        return before, f"{after} (they differ, but look alike here)"
     # The whole page is searched again, and digits beside the dots may then be taken for a part of a token.
     return before, after + " (their first difference is hidden)" * (hide(before) == hide(after))
 
