@@ -44,7 +44,7 @@ class GroupTimeCheck:
         self._term, self._error_before_term_s = 0, 0.0
         self._had_entry_at = dict.fromkeys(group.names, world.now())
         """For each peer, the true time of the last checked entry that it had at once."""
-        self._last_writer: Node | None = None
+        self._nodes_at_last_entry: list[Node] = []
         self._earliest_s, self._latest_s = -inf, inf
         """The group's time must lie between two lines with the slowest and the fastest rate, which begin at the
         last committed entry. These are their values at the true time 0."""
@@ -87,7 +87,7 @@ class GroupTimeCheck:
             self._check(at.term, true_s, (time_ms - START_WALL_TIME_MS) / 1000)
             holders = [number for number, peer in self._group.peers.items() if peer.node.core.state.log.last >= at]
             self._had_entry_at.update(dict.fromkeys(holders, true_s))
-            self._last_writer = node
+            self._nodes_at_last_entry = [peer.node for peer in self._group.peers.values()]
         return is_committed
 
     def _check(self, term: int, true_s: float, group_s: float) -> None:
@@ -113,7 +113,7 @@ class GroupTimeCheck:
         of two guesses counts, because a late expiry does less harm than an early one. A peer that was away while the time
         ran fast guesses too early."""
         last_entry_s = max(self._had_entry_at.values())
-        has_restarted = all(peer.node is not self._last_writer for peer in self._group.peers.values())
+        has_restarted = any(peer.node not in self._nodes_at_last_entry for peer in self._group.peers.values())
         if true_s - last_entry_s < TIME_FRESH_FOR_S - 1 and not has_restarted:
-            return 0.0  # some voter had that entry, and knows the time
+            return 0.0  # some voter had that entry and knows the time, since no pause of the phase is that short
         return MAX_SLEW_RATE * (last_entry_s - min(self._had_entry_at.values()))
