@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
 
@@ -260,11 +261,50 @@ def _disk_behind_event_log_findings(disk: InspectedDisk, events: EventLogSummary
         yield peer_findings.term_behind_event_log(disk, facts.shape.term, events)
 
 
+def _signs_of_hot_copy(log: PeerLog, events: EventLogSummary) -> Iterator[str]:
+    """Yield what the event log has from each run that did not end on this disk, and the disk lacks."""
+    journal = log.facts.journal
+    first_ms = {line.boot: line.time_ms for line in reversed(journal)}
+    final_terms = {line.boot - 1: line.term for line in journal if line.name == "start"}
+    # A disk with a run's stop has all of that run. A running peer may be about to save what it has logged.
+    complete = {line.boot for line in journal if line.name == "stop"} | {log.facts.boot if log.facts.running else 0}
+    for boot, run in events.runs.items():
+        # The journal may have dropped the run. And one that ended before its lines began was on an earlier disk.
+        if boot in complete or boot not in first_ms or run.time_ms < first_ms[boot]:
+            continue
+        if run.term > (stored := final_terms.get(boot, log.shape.term)):
+            yield f"{events.file} has term {run.term} after start number {boot}, and the disk had only term {stored}"
+        elif run.has_stopped:
+            yield f"{events.file} has a stop after start number {boot}, and the disk has none"
+
+
+def with_hot_copy_note(
+    group: ReplicaGroup, event_logs: Mapping[Path, EventLogSummary | None], findings: Sequence[Finding]
+) -> list[Finding]:
+    """Return `findings` with a note on the group's other disks that may be copies made while their peers ran. That is
+    never certain (see `LoggedRun`), but the advice for the group's proven rollbacks must not just rely on them."""
+    rollbacks = [one for one in findings if one.kind == "rolled-back" and {*one.suspects} & {*group.labels}]
+    proven = {name for fault in rollbacks for name in fault.suspects}
+    signs = {
+        log.label: sign
+        for log in group.logs
+        # The same disks are exempt as in `_disk_behind_event_log_findings`.
+        if (events := event_logs[log.disk.place]) and log.shape.counts and not log.disk.damage
+        if log.label not in proven and log.disk.owner and log.disk.owner.name == events.file.stem
+        for sign in _signs_of_hot_copy(log, events)
+    }
+    if not signs:
+        return list(findings)
+    note = peer_findings.maybe_hot_copies(signs)
+    warning = f"But first see the note that {note.text} too. If so, these steps may lose acknowledged writes."
+    return [*(replace(one, advice=f"{one.advice} {warning}") if one in rollbacks else one for one in findings), note]
+
+
 def missing_event_log_findings(
     disks: Sequence[InspectedDisk], event_logs: Mapping[Path, EventLogSummary | None]
 ) -> Iterator[Finding]:
     """Report peers without a log of events (it was deleted, or the output of `shardkv serve` goes elsewhere), and those
-    whose log has no start to compare the disk with."""
+    whose log lacks its first starts, or all of them."""
 
     def should_have_one(disk: InspectedDisk) -> bool:
         has_run = disk.facts is not None and disk.facts.boot > 0
@@ -274,6 +314,10 @@ def missing_event_log_findings(
         yield peer_findings.missing_event_logs(bare)
     if files := [events.file for disk in disks if (events := event_logs[disk.place]) and events.lacks_start]:
         yield peer_findings.event_logs_without_start(files)
+    # Only the beginning counts. A later start is also missing if its process ended before it could log it.
+    first_starts = {events.file: next(iter(events.runs), 0) for disk in disks if (events := event_logs[disk.place])}
+    if late := {file: boot for file, boot in first_starts.items() if boot > 1}:
+        yield peer_findings.event_logs_without_beginning(late)
 
 
 def stale_disk_start_findings(
@@ -331,11 +375,21 @@ def _ended_uncleanly(log: PeerLog) -> bool:
     return bool(log.facts.journal) and not log.facts.running and log.facts.journal[-1].name != "stop"
 
 
+def _has_logged_stop(log: PeerLog, events: EventLogSummary | None) -> bool:
+    run = events.runs.get(log.facts.boot) if events else None
+    # A stop from before the journal's last line was on an earlier disk.
+    return run is not None and run.has_stopped and all(line.time_ms <= run.time_ms for line in log.facts.journal[-1:])
+
+
 def crash_notes(
-    groups: Iterable[ReplicaGroup], places: int, runs: Mapping[Path, Sequence[PeerRun]]
+    groups: Iterable[ReplicaGroup],
+    places: int,
+    runs: Mapping[Path, Sequence[PeerRun]],
+    event_logs: Mapping[Path, EventLogSummary | None],
 ) -> Iterator[Finding]:
     """Report the peers whose last run has crashed. `event_log_findings` reports those that ended with an error."""
-    last_runs = (run for group in groups for log in group.logs for run in runs[log.disk.place][-1:])
+    logs = (log for group in groups for log in group.logs if not _has_logged_stop(log, event_logs[log.disk.place]))
+    last_runs = (run for log in logs for run in runs[log.disk.place][-1:])
     crashed = [run.disk.name for run in last_runs if run.has_crashed and not run.error]
     if crashed:
         yield peer_findings.crashed_peers_note(crashed, places)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -224,6 +224,29 @@ def event_logs_without_start(files: Sequence[Path]) -> Finding:
         "provided that `shardkv serve` has --json."
     )
     return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, evidence=evidence, advice=advice)
+
+
+def event_logs_without_beginning(first_starts: Mapping[Path, int]) -> Finding:
+    """Report logs of events that begin with a later start than the first. `first_starts` has its number."""
+    peers = pluralize(len(first_starts), "peer")
+    text = f"{peers} whose log of events lacks the earlier starts: errors and rollbacks from that time may not show"
+    evidence = tuple(f"{file} begins with start number {boot}" for file, boot in first_starts.items())
+    advice = "If you have rotated or shortened such a file, put its beginning back. Rotated files are not read."
+    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, evidence=evidence, advice=advice)
+
+
+def maybe_hot_copies(signs: Mapping[str, str]) -> Finding:
+    """Report disks that lack a stop or a term which their peers have logged. `signs` has the evidence by label."""
+    text = f"{join_words(signs)} may have gone back in time"
+    cause = (
+        "a copy or snapshot of a running peer was put back, or logs/ was copied later than the disk. "
+        "Or nothing is lost: the peer ended before it could save that, as on a full disk"
+    )
+    advice = (
+        "If you have newer directories, keep them. Compare the latest writes with what your clients know. "
+        "Then move these files out of logs/ while their peers are stopped."
+    )
+    return Finding("note", "went-back", WHOLE_CLUSTER_PLACE, text, tuple(signs), tuple(signs.values()), cause, advice)
 
 
 def all_on_stale_disks(

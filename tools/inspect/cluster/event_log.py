@@ -7,10 +7,10 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain, pairwise
 from pathlib import Path
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
 from shardkv.places import log_file, parse_peer_name
 from shardkv.tools.common.failure import EXIT_USAGE
@@ -26,7 +26,7 @@ TRACEBACK_HEADER = "Traceback (most recent call last):"
 NONFATAL_TRACEBACK_PREFIXES = ("Exception ignored", "Exception in thread")
 """Python prints one of these before the traceback of an exception that does not end the process."""
 MAX_ERROR_TEXT_CHARS = 500
-_KEY_EVENT = re.compile(r'"event"\s*:\s*"(?:imported|recovered|leader|error|stopped|end)"')
+_KEY_EVENT = re.compile(r'"event"\s*:\s*"(?:imported|recovered|leader|follower|error|stopped|end)"')
 """The events that `_summarize_events` tells apart. Any other event shows only that its process was alive."""
 _ESCAPED_LETTER = re.compile(r"\\u00[67]")
 """JSON's other spelling of a letter, which `_KEY_EVENT` would miss."""
@@ -64,6 +64,17 @@ class StaleDiskStart:
     ahead: bool
 
 
+class LoggedRun(NamedTuple):
+    """What a peer had logged in one run by `time_ms`: the last `term` that it followed, or 0, and whether it stopped.
+
+    Neither proves a commit. A follower logs its term while it saves it, and a stop does not wait for a full disk.
+    """
+
+    time_ms: int
+    term: int = 0
+    has_stopped: bool = False
+
+
 @dataclass(frozen=True)
 class EventLogSummary:
     """The summary of a peer's event log.
@@ -72,6 +83,7 @@ class EventLogSummary:
     `term` is higher if the peer has been the leader since. `deaths` are the fatal errors, oldest first, and `dead` is
     true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable`
     says why the file could not be read. `lacks_start` is true if it was read, and has no valid "recovered" event.
+    `runs` has the latest run for each number of a start. Its first key is that of the file's first start.
     """
 
     file: Path
@@ -83,6 +95,7 @@ class EventLogSummary:
     stale_starts: tuple[StaleDiskStart, ...] = ()
     unreadable: str = ""
     lacks_start: bool = False
+    runs: Mapping[int, LoggedRun] = field(default_factory=dict)
 
 
 def read_event_log(directory: Path) -> EventLogSummary | None:
@@ -162,6 +175,7 @@ def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
     last_entry: list[int] = []
     deaths: list[FatalExit] = []
     stale_starts: list[StaleDiskStart] = []
+    runs: dict[int, LoggedRun] = {}
     tracebacks = _Tracebacks()  # since the last event
     for line in chain(lines, ['{"event": "end"}']):  # the added event reveals a traceback at the end of the file
         event = _parse_event(line)
@@ -192,12 +206,17 @@ def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
             boot = _int_field(event, "boot")
             term = _int_field(event, "term")
             began_ms = time_ms
+            runs[boot] = LoggedRun(time_ms)
             running = True
             # A kvsrv has no number. Anything else was rewritten by another tool, and cannot be compared with the disk.
             lacks_start &= not isinstance(event.get("boot"), int | None)
         elif kind == "leader":
             # A peer stores its term before it leads, so its next start must find at least this one.
             term = _int_field(event, "term")
+        elif kind == "follower" and running:
+            runs[boot] = LoggedRun(time_ms, _int_field(event, "term"))
+        elif kind == "stopped" and running:  # a process that waits for its first disk can be stopped too
+            runs[boot] = LoggedRun(time_ms, runs[boot].term, has_stopped=True)
         elif kind == "error":
             deaths.append(
                 FatalExit(
@@ -214,7 +233,7 @@ def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
         if kind != "end":
             dead = kind == "error"
     return EventLogSummary(
-        file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts), lacks_start=lacks_start
+        file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts), lacks_start=lacks_start, runs=runs
     )
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from shardkv.places import parse_peer_name
 from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict
-from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident, distinct_incidents
+from shardkv.tools.inspect.checks.incident import MASS_WRITE_KINDS, Incident, MassWriteIncident, distinct_incidents
 from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 PEER_TABLE_COLUMNS = ("peer", "state", "term", "last entry", "committed")
@@ -38,6 +38,11 @@ def headline(verdict: Verdict) -> str:
     return " ".join([*sentences, *(f"{text[0].upper()}{text[1:]}." for text in reservations)])
 
 
+def _maybe_rolled_back(verdict: Verdict) -> list[str]:
+    # A note about a rollback that is certain, and that the peer's group has made up for, has no suspects.
+    return [name for finding in verdict.findings if finding.kind == "went-back" for name in finding.suspects]
+
+
 def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
     """Return the sentence that states the verdict's result, claiming no more than was checked. `kinds` are the kinds of
     its findings."""
@@ -49,6 +54,8 @@ def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
         # A place that could not be read has no group.
         any_read = any(peer.gid is not None for peer in verdict.peers)
         return "Not everything was checked. What was seen shows no fault." if any_read else "Nothing could be checked."
+    if doubted := _maybe_rolled_back(verdict):
+        return f"No fault is proven, but {pluralize(len(doubted), 'peer')} may have gone back in time."
     if "accepted-loss" in kinds:  # it is not a fault, but "no loss" would be false
         return "No fault."
     # Only damage in past/ gets here. Anything else that is unreadable makes the result partial or faulty.
@@ -68,6 +75,8 @@ def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
     words += [text for kind, text in _HEADLINE_CAVEATS.items() if kind in kinds and verdict.result != "faulty"]
     if verdict.result == "fine" and "unreadable" in kinds:
         words.append("some history is unreadable")
+    if verdict.result == "fine" and _maybe_rolled_back(verdict):
+        words.append("some peers may have gone back in time")
     return ("; ".join(words).capitalize(), verdict.result == "faulty" or None) if words else ("Fine", False)
 
 
@@ -168,6 +177,9 @@ def _worst_incidents_and_latest_outages(incidents: Sequence[Incident]) -> list[I
 def _incident_lines(verdict: Verdict) -> Iterator[str]:
     incidents = distinct_incidents(verdict.incidents)
     listed = _worst_incidents_and_latest_outages(incidents)
+    # Outages rank higher, but must not hide what the user has had searched for.
+    worst_by_kind = {one.kind: one for one in reversed(incidents)}
+    listed += [one for kind in MASS_WRITE_KINDS if (one := worst_by_kind.get(kind)) and one not in listed]
     for one in listed:
         when = ""
         if one.since_ms:
@@ -184,7 +196,9 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
             if not one.is_mostly_new:
                 yield f"  {'to undo it:':<14}`{one.undo}`"
     if more := len(incidents) - len(listed):
-        yield f"incident  and {more} more, which --json and --html list"
+        writes = sum(one.kind in MASS_WRITE_KINDS and one not in listed for one in incidents)
+        among = f" ({pluralize(writes, 'mass write')})" if writes else ""
+        yield f"incident  and {more} more{among}, which --json and --html list"
 
 
 def unrecorded_outage_caveat(verdict: Verdict) -> list[str]:

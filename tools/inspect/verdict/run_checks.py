@@ -103,6 +103,7 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     # depends on all its missing, damaged and rolled-back ones together.
     for group in inputs.groups:
         findings = revise_rollback_advice(group, findings)
+        findings = peer_check.with_hot_copy_note(group, inputs.event_logs, findings)
 
     # 4. Describe the state of the cluster. `_unchecked_notes` must know whether anything is wrong so far.
     # `_with_next_steps` reads from the faults which groups are down. The notes that merely name an old disk
@@ -114,7 +115,7 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     findings = _with_next_steps(inputs, findings)
 
     # 5. Add the notes on which no check depends.
-    findings += peer_check.crash_notes(inputs.groups, len(inputs.disks), inputs.runs)
+    findings += peer_check.crash_notes(inputs.groups, len(inputs.disks), inputs.runs, inputs.event_logs)
     findings += _benign_peer_notes(inputs, mismatches)
     findings += (finding for finding in about_old_disks if finding.kind == "set-aside")
     findings += peer_check.missing_event_log_findings(inputs.disks, inputs.event_logs)

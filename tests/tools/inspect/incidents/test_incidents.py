@@ -22,7 +22,7 @@ from shardkv.tools.common.failure import fail
 from shardkv.tools.demos.stories import simulate_story_to_disks
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
 from shardkv.tools.inspect.checks.findings import InspectedPeer, Verdict
-from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
+from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -285,6 +285,14 @@ def test_the_terminal_lists_the_latest_outage_after_the_four_worst(newer, rest):
     titles = [line[10:].partition(",")[0] for line in verdict_lines(verdict) if line.startswith("incident")]
     assert titles[:4] == [one.title for one in verdict.incidents[:4]]
     assert titles[-len(rest) :] == rest and len(set(titles)) == len(titles)
+
+
+def test_outages_do_not_hide_the_mass_writes_in_the_terminal():
+    kinds = {"large": "mass-delete", "small": "mass-delete", "load": "mass-overwrite"}
+    writes = [MassWriteIncident(kind, title, keys=900 - at) for at, (title, kind) in enumerate(kinds.items())]
+    verdict = Verdict("fine", None, None, (), (), incidents=rank_incidents(OLD_OUTAGES + writes))
+    titles = [line[10:].partition(",")[0] for line in verdict_lines(verdict) if line.startswith("incident")]
+    assert titles[-3:] == ["large", "load", "and 1 more (1 mass write)"]
 
 
 def test_the_tables_of_peers_are_in_the_order_of_their_numbers():

@@ -84,11 +84,12 @@ class AdviceCluster:
     def serve(self, file: Path, *words: str) -> None:
         """What it prints is not kept where `inspect` looks."""
         out = self.folder.with_name(f"{file.stem}.out")
-        with out.open("wb") as stream:
+        with out.open("ab") as stream:  # as the manual advises
+            earlier = stream.tell()
             process = self.served[file.stem] = subprocess.Popen(
                 [*serve_command(file), *words], stdout=stream, stderr=stream, env=child_environment()
             )
-        until(lambda: process.poll() is not None or "listening" in out.read_text())
+        until(lambda: process.poll() is not None or b"listening" in out.read_bytes()[earlier:])
         assert process.poll() is None, out.read_text()
 
     def stop(self, *names: str, how: str = "stop") -> None:

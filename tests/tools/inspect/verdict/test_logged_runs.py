@@ -1,0 +1,113 @@
+"""What the verdict concludes from a stop or a term that only `logs/` has, and from a file that lacks its beginning."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.storage import LOG_TABLES, JournalRecord
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.checks.peer_check import with_hot_copy_note
+from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
+from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
+from shardkv.tools.inspect.cluster.event_log import read_event_log
+from shardkv.tools.inspect.report.verdict_text import headline, short_headline
+from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.wire.protocol import Put
+from tests.support.disks import start_event, write_event_log
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.incident_disks import write_group
+from tests.tools.inspect.peer_builder import NOON_MS, journal_record
+
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
+ALL_SEEN = "Fine: everything was seen and checked, and the disks show no loss."
+START, STOP = journal_record(0, "start", 1), journal_record(40, "stop", 2)
+SECOND_RUN = [journal_record(100, "start", 2, boot=2), journal_record(140, "stop", 2, boot=2)]
+STARTED, STOPPED = start_event(1, 1, term=1), {"event": "stopped"}
+FOLLOWS_3 = {"event": "follower", "term": 3}
+
+
+def write_cluster(folder: Path, journal: list[JournalRecord], *events: dict[str, Any]) -> None:
+    """Write three peers in term 2 with this journal. Only server-1-0 has a log of events."""
+    write_group(folder, [(10, Put(b"key", b"value"))], [journal] * 3)
+    for peer in folder.glob("server-*"):
+        with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
+            txn.put("meta", b"boot", dumps(journal[-1].boot))
+    write_event_log(folder, "server-1-0", *events)
+
+
+@pytest.mark.parametrize(
+    ("journal", "events", "evidence"),
+    [
+        ([START], [STOPPED], "a stop after start number 1"),
+        ([START], [FOLLOWS_3], "term 3 after start number 1, and the disk had only term 2"),
+        ([START, *SECOND_RUN], [STOPPED, start_event(101, 2)], "a stop after start number 1"),
+        ([START, *SECOND_RUN], [FOLLOWS_3, start_event(101, 2)], "term 3 after start number 1"),
+    ],
+    ids=["stop", "term", "stop, then restarted", "term, then restarted"],
+)
+def test_a_disk_that_lacks_a_logged_stop_or_term_is_neither_fine_nor_a_fault(
+    tmp_path: Path, journal: list[JournalRecord], events: list[dict[str, Any]], evidence: str
+) -> None:
+    write_cluster(tmp_path, journal, STARTED, *events)
+    verdict = judge([tmp_path])
+    assert headline(verdict) == "No fault is proven, but 1 peer may have gone back in time."
+    assert short_headline(verdict) == ("Some peers may have gone back in time", None)
+    code, out, _ = run(tmp_path)
+    assert code == 0 and f"server-1-0.jsonl has {evidence}" in out
+
+
+@pytest.mark.parametrize(
+    ("journal", "events"),
+    [
+        ([START, STOP], [FOLLOWS_3, STOPPED]),
+        ([START], [{"event": "follower", "term": 2}]),
+        ([START], [{"event": "imported"}, STOPPED]),
+        ([journal_record(100, "start", 0)], [FOLLOWS_3, STOPPED]),
+        (SECOND_RUN, [FOLLOWS_3, STOPPED, start_event(101, 2)]),
+    ],
+    ids=["stopped before the save", "crashed", "another process", "an earlier disk", "trimmed journal"],
+)
+def test_what_the_disk_need_not_have_raises_no_doubt(
+    tmp_path: Path, journal: list[JournalRecord], events: list[dict[str, Any]]
+) -> None:
+    write_cluster(tmp_path, journal, STARTED, *events)
+    assert headline(judge([tmp_path])) == ALL_SEEN
+
+
+def test_a_running_peer_may_be_about_to_save_its_term(tmp_path: Path) -> None:
+    write_cluster(tmp_path, [START], STARTED, FOLLOWS_3)
+    (disk,) = read_disk_facts([tmp_path / "server-1-0"])
+    for running in (False, True):
+        group = ReplicaGroup(1, [replace(disk, facts=replace(disk.facts, running=running))])
+        assert bool(with_hot_copy_note(group, {disk.place: read_event_log(disk.place)}, [])) != running
+
+
+@pytest.mark.parametrize(("stop_ms", "has_crashed"), [(50, False), (-5, True)])
+def test_no_note_denies_a_logged_stop_of_this_disk(tmp_path: Path, stop_ms: int, has_crashed: bool) -> None:
+    write_cluster(tmp_path, [START], STARTED, STOPPED | {"time": NOON_MS + stop_ms})
+    (note,) = (found for found in judge([tmp_path]).findings if found.kind == "crashed")
+    assert ("server-1-0" in note.text) == has_crashed
+
+
+def test_the_advice_for_a_rollback_warns_of_the_peers_that_may_be_old_too(tmp_path: Path) -> None:
+    write_cluster(tmp_path, [START], STARTED, FOLLOWS_3, STOPPED)
+    write_event_log(tmp_path, "server-1-1", STARTED, {"event": "leader", "term": 3}, STOPPED)
+    verdict = judge([tmp_path])
+    assert verdict.suspects == ("server-1-1",)
+    assert "see the note that server-1-0 may have gone back in time too" in verdict.findings[0].advice
+
+
+def test_a_file_that_lacks_its_earlier_starts_weakens_the_headline(tmp_path: Path) -> None:
+    write_cluster(tmp_path, [START, STOP, *SECOND_RUN], start_event(101, 2))
+    code, out, _ = run(tmp_path)
+    assert code == 0 and out.startswith("Fine: the disks that were read show no loss.")
+    assert "server-1-0.jsonl begins with start number 2" in out
+    write_event_log(tmp_path, "server-1-0", STARTED, start_event(101, 2))
+    assert headline(judge([tmp_path])) == ALL_SEEN
