@@ -16,7 +16,7 @@ from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.incidents.correlated_stops import cluster_shutdowns, correlated_crashes
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none, wall_clocks
 from shardkv.tools.inspect.incidents.outages import cluster_state, find_outages
 from shardkv.tools.inspect.text.formatting import format_duration
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
@@ -46,12 +46,14 @@ def collect_incidents(
     found += _unserved_shard_incidents(findings)
     periods = {group: list(_needed_periods(group, known)) for group in groups}
     needed = [group for group in groups if any(until_ms == inf for _, until_ms in periods[group])]
-    end_ms = max((run.alive_ms for group in needed for run in group.runs), default=0)
+    # An earlier run has later times if the clock was set back.
+    end_ms = max((runs[-1].alive_ms for group in needed for runs in group.runs_of.values()), default=0)
+    clocks = wall_clocks(groups)
     state = cluster_state(needed)
     stops = cluster_shutdowns(needed)
     for group in groups:
         if group.voters:
-            found += find_outages(group, periods[group], stops, end_ms, state)
+            found += find_outages(group, periods[group], stops, end_ms, state, clocks)
             found += _disk_full_incidents(group)
             found += _isolated_leader_incidents(group, findings)
     found += correlated_crashes(groups)

@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from math import inf
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from shardkv.raftlog.journal_lines import (
 )
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.messages.disk_facts import JournalLine
+from shardkv.tools.inspect.timeline.clock_offsets import WallClocks
 from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 
@@ -103,6 +105,11 @@ class GroupJournals:
             ):
                 term.answers[peer] = numbers[1]
 
+    @cached_property
+    def clocks(self) -> WallClocks:
+        """What this group's journals record of its peers' wall clocks."""
+        return wall_clocks([self])
+
     def latest_runs(self, time_ms: float) -> list[PeerRun]:
         """Return each disk's latest run at a time."""
         begun = (runs for runs in self.runs_of.values() if runs[0].started_ms <= time_ms)
@@ -119,6 +126,14 @@ class GroupJournals:
     def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:
         """Return the logs whose journals begin in this term, or earlier."""
         return [log for log in logs if (lines := self.in_term_order[log.label]) and lines[0].term <= term]
+
+
+def wall_clocks(groups: Sequence[GroupJournals]) -> WallClocks:
+    """Return what the journals of `groups` record of their peers' wall clocks."""
+    return WallClocks(
+        (log.facts.journal for group in groups for log in group.group.logs),
+        (log.facts.journal for group in groups for log in group.logs if log.label not in group.group.labels),
+    )
 
 
 def ends_leaderless(run: PeerRun) -> bool:

@@ -22,6 +22,7 @@ from shardkv.tools.inspect.incidents.journal_index import (
     known_time_or_none,
 )
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
+from shardkv.tools.inspect.timeline.clock_offsets import WallClocks
 from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS, PeerRun
 
 ClusterRunState = Literal["running", "torn down", "down"]
@@ -48,10 +49,12 @@ def find_outages(
     shutdowns: Sequence[tuple[float, float]],
     end_ms: int,
     state: ClusterRunState,
+    clocks: WallClocks,
 ) -> Iterator[Incident]:
     """Yield the long outages outside of the cluster's `shutdowns`, and one that still lasts, however short it is.
 
-    Only the periods in which the group was `needed` count. `end_ms` is the cluster's last sign of life.
+    Only the periods in which the group was `needed` count. `end_ms` is the cluster's last sign of life, and
+    `clocks` are those of all groups.
     """
     last_runs = [group.runs_of[log.label][-1] for log in group.voters]
     # The group may have elected a leader while the other groups were being read.
@@ -70,13 +73,13 @@ def find_outages(
         restart_ms = max((ms - MAX_LEADER_LOSS_DETECTION_MS for _, ms in pending if ms < inf), default=0)
         for since_ms, until_ms in spans:
             if not is_ongoing or until_ms <= restart_ms:
-                yield from _past_outage(group, gap, since_ms, until_ms)
+                yield from _past_outage(group, gap, since_ms, until_ms, clocks)
         first_stop_ms = min([gap.until_ms, *(stop_ms for stop_ms, _ in pending)])
         is_onset_proven = any(since_ms == gap.onset.time_ms for since_ms, _ in spans)
         if is_ongoing:
             yield _ongoing_outage(group, gap, last_runs, state, restart_ms)
         elif gap.end and not is_onset_proven and first_stop_ms - gap.last_seen_ms >= MIN_OUTAGE_MS:
-            yield from _past_outage(group, gap, None, int(first_stop_ms))
+            yield from _past_outage(group, gap, None, int(first_stop_ms), clocks)
 
 
 def _gap_spans_outside_shutdowns(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> Iterator[tuple[int, int]]:
@@ -207,7 +210,9 @@ def _describe_cause(group: GroupJournals, pause: str, down: Sequence[PeerRun], e
     return "; ".join(filter(None, causes))
 
 
-def _past_outage(group: GroupJournals, gap: CommitGap, since_ms: int | None, until_ms: int) -> Iterator[Incident]:
+def _past_outage(
+    group: GroupJournals, gap: CommitGap, since_ms: int | None, until_ms: int, clocks: WallClocks
+) -> Iterator[Incident]:
     """Yield the outage that the journals show, or make probable, from `since_ms` to `until_ms`. Without `since_ms`, yield
     one with only an upper bound, if the voters crashed while no peer was left to record it."""
     down = _ended_runs_in_outage(group, gap, since_ms or gap.last_seen_ms, until_ms)
@@ -219,8 +224,18 @@ def _past_outage(group: GroupJournals, gap: CommitGap, since_ms: int | None, unt
         ending, end = ", until the cluster was stopped", "the whole cluster was stopped"
     elif not gap.end:
         ending, end = ", with no recovery recorded", "no later election is recorded"
-    longest_ms = (until_ms if ending else latest_ms or until_ms) - (began_ms or 0)
-    if since_ms:
+    cause = _describe_cause(group, pause if since_ms == gap.onset.time_ms else "", down)
+    # Without an election, the end is the last sign of life of any group, which may be an entry.
+    clocks = group.clocks if gap.end else clocks
+    if error_ms := clocks.error_ms(since_ms or began_ms or until_ms, until_ms, may_be_group_time=not gap.end):
+        cause += f"; a clock was set or is off, so the length may be wrong by about {format_duration(error_ms)}"
+    longest_ms = (until_ms if ending else latest_ms or until_ms) - (began_ms or 0) + error_ms
+    if since_ms and until_ms - error_ms - since_ms < MIN_OUTAGE_MS:
+        lasted, since_ms = "perhaps down", None
+        latest_ms = latest_ms or until_ms
+        doubt = "The error of the clocks may account for all of it."
+    elif since_ms:
+        until_ms -= error_ms
         lasted = f"{'probably ' * bool(doubt)}down for at least {format_duration(until_ms - since_ms)}"
         # The proof may cover only the end of the outage, after the first peer was back.
         if began_ms and not ending and since_ms - began_ms >= max(MIN_OUTAGE_MS, (until_ms - since_ms) / 4):
@@ -249,7 +264,7 @@ def _past_outage(group: GroupJournals, gap: CommitGap, since_ms: int | None, unt
         advice=advice if gap.end else _ONGOING_OUTAGE_ADVICE,
         doubt=doubt,
         evidence=(evidence, end),
-        cause=_describe_cause(group, pause if since_ms == gap.onset.time_ms else "", down),
+        cause=cause,
     )
 
 

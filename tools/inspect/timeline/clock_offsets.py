@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
 from math import inf
 from pathlib import Path
 from statistics import median_high
+from typing import NamedTuple
 
-from shardkv.raftlog.group_clock import CLOCK_JUMP_THRESHOLD_MS
+from shardkv.raftlog.group_clock import CLOCK_JUMP_THRESHOLD_MS, MAX_SLEW_RATE
 from shardkv.raftlog.journal_lines import CLOCK_OFFSET_LINE
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
+from shardkv.tools.inspect.messages.disk_facts import JournalLine
 from shardkv.tools.inspect.text.formatting import Row, format_duration, format_noun_with_numbers
 from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 
@@ -52,25 +55,90 @@ def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) 
 
 
 def _offsets_at(journal: Sequence[Row], stored: Sequence[int] | None, time_ms: int) -> Iterator[int]:
-    """Yield the offset of each span that has `time_ms` on either clock, or between the two, unless it is within the
-    tolerance. `stored` are the group's time and the wall time that the peer has stored last."""
+    """Yield the offset of each span in which either clock showed `time_ms`, unless it is within the tolerance. `stored`
+    are the group's time and the wall time that the peer has stored last."""
     lines = [(line["name"], line["time_ms"]) for line in journal]
     if stored:  # it is all that a release before 1.2.0 has recorded
         has_stopped = bool(lines) and lines[-1][0] == "stop"
         lines.insert(len(lines) - has_stopped, (CLOCK_OFFSET_LINE.format(*stored), stored[1]))
+    for number, (offset_ms, group, wall) in enumerate(_spans_from_last(lines)):
+        # A group's time that is still behind has to pass through all that the wall clock has skipped. That is where
+        # "10m ago" lies just after a step of an hour.
+        group_until_ms = group[1] if number else max(group[1], wall[1])
+        shown = (group[0], group_until_ms), wall
+        # A line is written a little after the clock was set.
+        if offset_ms and any(since - CLOCK_OFFSET_TOLERANCE_MS <= time_ms <= until for since, until in shown):
+            yield offset_ms
+
+
+class _Span(NamedTuple):
+    """An offset, or 0 for one within the tolerance, and the first and last value that each clock showed meanwhile."""
+
+    offset_ms: int
+    group: tuple[int, float]
+    wall: tuple[int, float]
+
+
+def _spans_from_last(lines: Sequence[tuple[str, int]]) -> Iterator[_Span]:
+    """Yield the spans of a journal's (name, time) `lines`, the last one first. A run begins with an offset of 0."""
     end_group_ms: int | None = None
     end_wall_ms = inf
-    for name, wall_ms in reversed(lines):
-        if name in ("start", "stop"):
-            end_group_ms, end_wall_ms = None, wall_ms
-        elif times := parse_numbers_in_journal_line(name, CLOCK_OFFSET_LINE):
-            offset_ms = times[0] - times[1]
-            bounds = (*times, end_wall_ms, end_group_ms or end_wall_ms + offset_ms)
-            # A line is written a little after the clock was set.
-            is_in_span = min(bounds) - CLOCK_OFFSET_TOLERANCE_MS <= time_ms <= max(bounds)
-            if is_in_span and abs(offset_ms) > CLOCK_OFFSET_TOLERANCE_MS:
-                yield offset_ms
+    last_line_ms = 0
+    for name, line_ms in reversed(lines):
+        times = (line_ms, line_ms) if name == "start" else parse_numbers_in_journal_line(name, CLOCK_OFFSET_LINE)
+        if times:
+            group_ms, wall_ms = times
+            offset_ms = group_ms - wall_ms if abs(group_ms - wall_ms) > CLOCK_OFFSET_TOLERANCE_MS else 0
+            if end_group_ms is None:
+                # An offset outlasts a crash, even if the clock was set back before the next start. But the clocks are
+                # known to agree only up to the run's last line.
+                end_wall_ms = max(end_wall_ms, last_line_ms) if offset_ms else last_line_ms
+            wall_ran_ms = max(end_wall_ms - wall_ms, 0)
+            group_ran_ms = wall_ran_ms if end_group_ms is None else max(end_group_ms - group_ms, 0)
+            if name == "start":  # the run may have inherited an offset, which it records only with its first commit
+                wall_ran_ms = group_ran_ms = min(wall_ran_ms, group_ran_ms)
+            # No slewing explains more, so the wall clock was set. It has not shown the values that it skipped.
+            elif abs(wall_ran_ms - group_ran_ms) > MAX_SLEW_RATE * group_ran_ms + CLOCK_OFFSET_TOLERANCE_MS:
+                wall_ran_ms = group_ran_ms
+            yield _Span(offset_ms, (group_ms, group_ms + group_ran_ms), (wall_ms, wall_ms + wall_ran_ms))
             end_group_ms, end_wall_ms = times
+        if name in ("start", "stop"):
+            end_group_ms, end_wall_ms = None, line_ms
+        if name != "alive":  # that line may have the group's time
+            last_line_ms = 0 if name == "start" else max(last_line_ms, line_ms)
+
+
+class WallClocks:
+    """What the journals of some disks record of wall clocks that were set, or that differ."""
+
+    def __init__(self, members: Iterable[Sequence[JournalLine]], old: Iterable[Sequence[JournalLine]]) -> None:
+        named = [[(line.name, line.time_ms) for line in journal] for journal in members]
+        # A member's offset outlasts its stop. That of a replaced or removed disk no longer matters.
+        lasting = [[("" if name == "stop" else name, time_ms) for name, time_ms in lines] for lines in named]
+        lasting += ([*((line.name, line.time_ms) for line in one), ("stop", one[-1].time_ms)] for one in old)
+        self._spans = [span for lines in lasting for span in _spans_from_last(lines)]
+        # Journals of releases before 1.2.0 show these too.
+        self._steps_back = [
+            (after_ms, before_ms)
+            for lines in named
+            for (_, before_ms), (_, after_ms) in pairwise(lines)
+            if after_ms < before_ms - CLOCK_OFFSET_TOLERANCE_MS
+        ]
+
+    def error_ms(self, since_ms: int, until_ms: int, *, may_be_group_time: bool) -> int:
+        """Return by how much the time between two readings may be wrong, whichever peers took them, or 0 if that is
+        within the tolerance. `may_be_group_time` says that a reading may be the time of an entry."""
+        offsets = [0] if may_be_group_time else []
+        for offset_ms, _, (first_ms, last_ms) in self._spans:
+            if offset_ms:  # its line is written a little after the clock was set
+                first_ms -= CLOCK_OFFSET_TOLERANCE_MS
+            if first_ms < since_ms <= last_ms or first_ms < until_ms <= last_ms:
+                offsets.append(offset_ms)
+        error_ms = max(offsets, default=0) - min(offsets, default=0)
+        # A clock has shown `since_ms` twice, so the reading of `until_ms` may even be the earlier one.
+        if any(after - CLOCK_OFFSET_TOLERANCE_MS <= since_ms <= before for after, before in self._steps_back):
+            error_ms = max(error_ms, until_ms - since_ms)
+        return error_ms if error_ms > CLOCK_OFFSET_TOLERANCE_MS else 0
 
 
 def terms_led_ahead_of_wall_clock(journal: Sequence[Row]) -> set[int]:

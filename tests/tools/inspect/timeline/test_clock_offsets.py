@@ -15,12 +15,14 @@ from shardkv.raftlog.journal_lines import CLOCK_OFFSET_LINE
 from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, read_journal, read_start_count, write_group_and_wall_time
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
+from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import START_WALL_TIME_MS, SimWorld, simulate
 from tests.raftlog.lone_node import LoneNode
 from tests.support.cli import call
 from tests.tools.inspect.helpers import run
+from tests.tools.inspect.incident_disks import write_group
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, journal_record
 
 pytestmark = pytest.mark.usefixtures("reads_in_process")
@@ -173,6 +175,28 @@ def test_clocks_that_were_set_back_together_are_not_said_to_differ(tmp_path: Pat
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize(("step_s", "is_during"), [(3600, False), (3600, True), (5, True)])
+def test_a_step_adds_nothing_to_the_proven_length_of_an_outage(tmp_path: Path, step_s: int, is_during: bool) -> None:
+    async def story(cluster: SimCluster) -> None:
+        group = cluster._group(1)
+        await set_clocks(cluster, 0 if is_during else step_s)
+        leader = await group.wait_leader()
+        followers = [peer for peer in range(3) if peer != leader]
+        for peer in followers:
+            group.crash(peer)
+        await trio.sleep(10)
+        await set_clocks(cluster, step_s)
+        await trio.sleep(10)
+        for peer in followers:
+            group.start(peer)
+
+    play(tmp_path, story)
+    (outage,) = (one for one in judge([tmp_path]).incidents if one.kind == "outage" and one.groups == (1,))
+    assert ("a clock was set" in outage.cause) == is_during
+    assert outage.since_ms and outage.until_ms and 15_000 < outage.until_ms - outage.since_ms < 25_000
+
+
+@pytest.mark.medium
 def test_an_election_shows_the_follower_whose_clock_is_a_day_ahead(tmp_path: Path) -> None:
     wrong = []
 
@@ -188,7 +212,7 @@ def test_an_election_shows_the_follower_whose_clock_is_a_day_ahead(tmp_path: Pat
 
 
 def offset_line(wall_ms: int, offset_ms: int) -> JournalRecord:
-    return journal_record(wall_ms, CLOCK_OFFSET_LINE.format(NOON_MS + wall_ms + offset_ms, NOON_MS + wall_ms), 1)
+    return journal_record(wall_ms, CLOCK_OFFSET_LINE.format(NOON_MS + wall_ms + offset_ms, NOON_MS + wall_ms), 2)
 
 
 @pytest.mark.parametrize("end", ["stop", "start"])
@@ -197,6 +221,33 @@ def test_a_span_covers_both_clocks_and_ends_with_its_run(tmp_path: Path, end: st
     PeerBuilder(0, journal=journal).write(tmp_path)
     warned = [clock_warnings([tmp_path], NOON_MS + minutes * 60_000) for minutes in (59, 61, 179, 181)]
     assert warned == [[], [f"around this time, {BEHIND}"], [f"around this time, {BEHIND}"], []]
+
+
+MINUTE_MS = 60_000
+STEPS = {
+    "forward, and back 3 minutes later": ([(70, -60), (13, 0), (100, "stop")], [(10, 13), (70, 73)]),
+    "back, and forward 3 minutes later": ([(10, 60), (73, 0), (100, "stop")], [(10, 13), (70, 73)]),
+    "back for good": ([(10, 60), (13, "stop")], [(10, 13), (70, 73)]),
+    "forward for good": ([(70, -60), (73, "stop")], [(10, 73)]),
+    "forward, and made up by slewing": ([(15, -5), (65, 0), (100, "stop")], [(10, 65)]),
+    "forward, and back after a crash": ([(70, -60), (73, "vote"), (15, "start"), (100, "stop")], [(10, 13), (70, 73)]),
+}
+"""Journals of (minute of the wall clock, offset in minutes or name), and the ranges of minutes that get a warning."""
+
+
+@pytest.mark.parametrize("name", STEPS)
+def test_a_span_has_only_the_times_that_a_clock_showed(tmp_path: Path, name: str) -> None:
+    lines, ranges = STEPS[name]
+    journal = [
+        journal_record(at * MINUTE_MS, what, 1)
+        if isinstance(what, str)
+        else offset_line(at * MINUTE_MS, what * MINUTE_MS)
+        for at, what in lines
+    ]
+    PeerBuilder(0, journal=journal).write(tmp_path)
+    minutes = (9, 10, 12, 14, 40, 64, 66, 69, 70, 72, 74, 90)
+    warned = [at for at in minutes if clock_warnings([tmp_path], NOON_MS + at * MINUTE_MS)]
+    assert warned == [at for at in minutes if any(first <= at <= last for first, last in ranges)]
 
 
 @pytest.mark.parametrize(
@@ -217,6 +268,55 @@ def test_a_disk_of_an_older_release_has_its_last_stored_time(tmp_path: Path) -> 
         write_group_and_wall_time(txn, StoredTime(NOON_MS + HOUR_MS, NOON_MS + 2 * HOUR_MS), read_start_count(txn))
     log.close()
     assert [bool(clock_warnings([tmp_path], NOON_MS + minutes * 60_000)) for minutes in (110, 130)] == [True, False]
+
+
+LEADS = [journal_record(0, "start", 1), journal_record(1, "leader", 2, 0)]
+FOLLOWS = [journal_record(0, "start", 1), journal_record(2, "follow", 2, 0)]
+STOP = journal_record(9000, "stop", 2)
+RESTART = [STOP, journal_record(9500, "start", 2, boot=2)]
+SET_BACK = journal_record(15_000 - HOUR_MS, "stop", 3, boot=2)
+NO_OUTAGES = {
+    "a restart, a step back and a stop": (
+        [
+            [*LEADS, *RESTART, journal_record(9600, "leader", 3, 0, 2), SET_BACK],
+            [*FOLLOWS, *RESTART, journal_record(9601, "follow", 3, 0, 2), SET_BACK],
+        ],
+        0,
+    ),
+    "one clock is ahead at the stop": (
+        [
+            [*LEADS, STOP],
+            [*FOLLOWS, STOP],
+            [
+                *FOLLOWS,
+                offset_line(HOUR_MS + 5000, -HOUR_MS),
+                journal_record(HOUR_MS + 9000, "stop", 2),
+            ],
+        ],
+        1,
+    ),
+    "the group has half followed a clock that is ahead": (
+        [
+            [*LEADS, offset_line(5000, HOUR_MS // 2), journal_record(8000, "stop", 2)],
+            [*FOLLOWS, offset_line(HOUR_MS + 5000, -HOUR_MS // 2), journal_record(HOUR_MS + 9000, "stop", 2)],
+        ],
+        1,
+    ),
+    "an older release is set back, and one peer has stopped before": (
+        [[*LEADS, journal_record(15_000 - HOUR_MS, "stop", 2)], [*FOLLOWS, STOP]],
+        1,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", NO_OUTAGES)
+def test_a_step_proves_no_outage(tmp_path: Path, name: str) -> None:
+    journals, doubtful = NO_OUTAGES[name]
+    found = [one for one in judge([write_group(tmp_path, (), journals)]).incidents if one.kind == "outage"]
+    told = [
+        ("perhaps down" in one.title, "a clock was set" in one.cause, bool(one.doubt), one.since_ms) for one in found
+    ]
+    assert told == [(True, True, True, None)] * doubtful
 
 
 async def test_the_line_comes_after_the_waiting_ones_and_before_the_stop(autojump_clock) -> None:
