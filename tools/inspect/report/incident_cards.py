@@ -40,7 +40,7 @@ _LABEL_BY_INCIDENT_KIND = {
 _DEPOSED_TEXT_BY_CAUSE = {
     "paused": "was paused, and another leader was elected meanwhile",
     "cut-off": "was cut off, and another leader was elected meanwhile",
-    None: "did not notice at once that another leader was elected; its journal does not say why",
+    None: "was replaced by another leader",
 }
 _NO_MAJORITY_STEP_DOWN_TEXT = "stepped down, because it was cut off or its followers were down"
 

@@ -119,7 +119,7 @@ def two_leaders(folder, old_end, cause=()):
             "was paused, and another leader was elected meanwhile",
         ),
         ([NO_MAJORITY_HEARD_LINE], "cut-off", "was cut off, and another leader was elected meanwhile"),
-        ([], None, "did not notice at once that another leader was elected; its journal does not say why"),
+        ([], None, "was replaced by another leader"),
     ],
 )
 def test_a_leader_that_outlasts_its_successors_election_is_explained_and_not_drawn_as_a_second_one(
