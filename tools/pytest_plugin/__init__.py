@@ -83,7 +83,7 @@ def pytest_configure(config: pytest.Config) -> None:
     register_failure_pages_plugin(config)
     config.addinivalue_line(
         "markers",
-        "sim_cluster_sweep(*peers_or_groups, points='*', most=100, down_s=0, kinds=['kill']): "
+        "sim_cluster_sweep(*peers_or_groups, points='*', most=100, down_s=None, kinds=['kill']): "
         "rerun a test for each crash or pause of its cluster",
     )
     config.addinivalue_line(

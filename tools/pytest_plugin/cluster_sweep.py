@@ -29,11 +29,7 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 NO_CRASH_TRIED_SUMMARY = "no crash was tried"
-MARKER_USAGE_MESSAGE = (
-    'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", most=100, down_s=0, kinds=["kill"]). '
-    "It takes names of peers and numbers of groups; `points` is a name or a list of names, "
-    '`most` is None or at least 1, `down_s` is 0 or more, and `kinds` lists "kill", "pause" or both.'
-)
+MARKER_USAGE_MESSAGE = 'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", kinds=["kill"]).'
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -57,8 +53,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
     elif _has_duplicate_markers(item):
         problem = "A test takes one sim_cluster_sweep. Give it several peers, groups and points, or write two tests."
         state.verdict = SweepVerdict(NO_CRASH_TRIED_SUMMARY, problem)
-    elif (sweep := _parse_marker(marker)) is None:
-        state.verdict = SweepVerdict(NO_CRASH_TRIED_SUMMARY, MARKER_USAGE_MESSAGE)
+    elif isinstance(sweep := _parse_marker(marker), str):
+        state.verdict = SweepVerdict(NO_CRASH_TRIED_SUMMARY, f"{MARKER_USAGE_MESSAGE} {sweep}")
     elif (crash := option_value(item.config, "--sim-crash")) is not None:
         state.cluster_run = PointSweepRun(PlannedCrash.parse(crash), down_s=sweep.down_s)
         state.verdict = SweepVerdict(f"only {crash} was tried, as asked for")
@@ -76,26 +72,27 @@ def _has_duplicate_markers(item: pytest.Item) -> bool:
     return closest in others
 
 
-def _parse_marker(marker: Any) -> PointSweep | None:
-    """Build the sweep that `marker` describes, or return None if its arguments are invalid."""
+def _parse_marker(marker: Any) -> PointSweep | str:
+    """Build the sweep that `marker` describes, or return which of its arguments is invalid."""
     from shardkv.tools.testkit.sim_cluster.point_sweep import DEFAULT_MAX_CRASHES, FAULT_KINDS, PointSweep
 
-    points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", DEFAULT_MAX_CRASHES)
+    given = {"points": "*", "most": DEFAULT_MAX_CRASHES, "down_s": None, "kinds": "kill"} | marker.kwargs
+    points, most, down_s, kinds, *unknown = given.values()
     points = points if isinstance(points, list | tuple) and points else [points]
-    down_s, kinds = marker.kwargs.get("down_s", 0), marker.kwargs.get("kinds", "kill")
     kinds = kinds if isinstance(kinds, list | tuple) and kinds else [kinds]
-    is_right = (
-        marker.kwargs.keys() <= {"points", "most", "down_s", "kinds"}
-        and all(kind in FAULT_KINDS for kind in kinds)
-        and type(down_s) in (int, float)
-        and 0 <= down_s < float("inf")
-        and all(type(target) in (str, int) for target in marker.args)
-        and all(isinstance(point, str) for point in points)
-        and (most is None or (type(most) is int and most > 0))
-    )
-    if not is_right:
-        return None
-    return PointSweep(marker.args or ["server-*"], points, most, marker.kwargs.get("down_s"), kinds=kinds)
+    if unknown:
+        return f"It takes points, most, down_s and kinds, but not {list(given)[-1]}."
+    if not all(type(target) in (str, int) for target in marker.args):
+        return f"It takes names of peers and numbers of groups, but got {', '.join(map(repr, marker.args))}."
+    if not all(isinstance(point, str) for point in points):
+        return f"points={given['points']!r} must be a name or a list of names."
+    if not (most is None or (type(most) is int and most > 0)):
+        return f"most={most!r} must be None or a whole number of at least 1."
+    if not (down_s is None or (type(down_s) in (int, float) and 0 <= down_s < float("inf"))):
+        return f"down_s={down_s!r} must be None or a finite number of at least 0."
+    if not all(kind in FAULT_KINDS for kind in kinds):
+        return f'kinds={given["kinds"]!r} must be a list of "kill", "pause" or both.'
+    return PointSweep(marker.args or ["server-*"], points, most, down_s, kinds=kinds)
 
 
 def _run_sweep(item: pytest.Item, sweep: PointSweep) -> SweepVerdict:

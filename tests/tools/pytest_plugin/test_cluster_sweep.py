@@ -15,6 +15,7 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.testing import SimCluster, Simulation, SimWorld, World, settle, start_cluster, start_group
+from shardkv.tools.pytest_plugin.cluster_sweep import MARKER_USAGE_MESSAGE, _parse_marker
 from shardkv.tools.testkit.sim_cluster.point_sweep import PlannedCrash, PointSweep, PointSweepRun
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 from tests.support.pages import ROOT
@@ -160,6 +161,25 @@ def test_the_summary_counts_the_replaced_leaders_that_woke(
 
 
 @pytest.mark.medium
+def test_a_sweep_that_tried_no_pause_says_so_and_gives_no_advice() -> None:
+    swept(sweep := PointSweep(["server-1-2"], ["start.done"], kinds=["kill", "pause"]), restart_twice)
+    assert "0 of 0" not in sweep.summary() and sweep.summary().endswith("; remark: no pause was tried")
+
+
+@pytest.mark.parametrize("wrong", [{"kind": "pause"}, {"kinds": []}, {"down_s": -1}, {"most": 0}, {"points": 1}])
+def test_a_bad_marker_names_its_wrong_argument(wrong: dict[str, Any]) -> None:
+    ((name, value),) = wrong.items()
+    problem = str(_parse_marker(pytest.Mark("sim_cluster_sweep", (), wrong, _ispytest=True)))
+    assert problem.startswith(f"{name}={value!r} must") or problem.endswith(f"but not {name}.")
+
+
+def test_a_copy_of_the_markers_signature_keeps_the_default_pause() -> None:
+    (signature,) = re.findall(r"sim_cluster_sweep\(.*?down_s=(\w+)", (ROOT / "docs/reference/pytest.md").read_text())
+    sweep = _parse_marker(pytest.Mark("sim_cluster_sweep", (), {"down_s": None}, _ispytest=True))
+    assert isinstance(sweep, PointSweep) and str(sweep.down_s) == signature and "down_s" not in MARKER_USAGE_MESSAGE
+
+
+@pytest.mark.medium
 def test_a_resume_by_the_test_counts_and_the_sweep_ends_no_pause_of_the_test() -> None:
     async def pause_all(cluster: SimCluster) -> None:
         for name in cluster.addresses(0):
@@ -287,7 +307,7 @@ def test_the_marker_finds_a_blind_retry_and_its_command_reproduces_it(installed:
     assert re.search(r"test_add\[patient\]: (\d+) of \1 crashes of group 1", said), said
     for problem in ("starts no simulated cluster", "needs the fixture", "Write the marker like", "cannot be combined"):
         assert problem in said
-    assert re.search(r"_ test_unknown_kind _+\nWrite the marker like", said), said
+    assert re.search(r"_ test_unknown_kind _+\nWrite the marker like .* kinds=\['kill', 'crash'\] must", said), said
     assert "takes one sim_cluster_sweep" in said
     words = shlex.split(re.findall(r"pytest (.* --sim-crash \S+:group)\n", said)[0])
     said = pytest_says(*words)

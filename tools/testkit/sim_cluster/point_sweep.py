@@ -327,12 +327,13 @@ class PointSweep:
 
     def _pause_summary(self) -> Iterator[str]:
         pauses = sum(crash.is_pause for crash in self._tried)
-        yield f"in {self._woke_replaced} of {pauses} pauses another peer took over and the paused one then woke"
-        yield f"{self._not_resumed} ended during the pause"
+        if pauses:
+            yield f"in {self._woke_replaced} of {pauses} pauses another peer took over and the paused one then woke"
+            yield f"{self._not_resumed} ended during the pause"
         if self._refused:
             yield f"{len(self._refused)} more skipped, because a simulated peer cannot pause while it starts"
         if not self._woke_replaced:
-            yield NO_TAKEOVER_REMARK
+            yield NO_TAKEOVER_REMARK if pauses else "remark: no pause was tried"
 
 
 def _format_target(target: CrashTarget) -> str:
