@@ -27,6 +27,7 @@ class ProcessTrap:
         self.point = point
         self.setting = f"{point}=kill@{occurrence}"
         self.paused_ms = 0
+        self.is_left_set = False
         self._since = process.log_file.stat().st_size if process.log_file.exists() else 0
 
     def has_struck(self) -> bool:
@@ -96,7 +97,9 @@ async def armed_trap(local: LocalCluster, trap: ProcessTrap, traps: list[Process
             yield trap
         finally:
             with trio.CancelScope(shield=True):
-                if not trap.has_struck():
+                # A paused peer takes no request. An error about that would hide why the block has failed.
+                trap.is_left_set = trap.process.is_paused() and not trap.has_struck()
+                if not (trap.is_left_set or trap.has_struck()):
                     await _send_failpoint(local, trap, f"{trap.point}=off")
                 if failpoint_that_ended_peer(trap.process):
                     await trap.process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)

@@ -392,9 +392,9 @@ class Cluster(ABC):
         `async with cluster.pause_at(name, point)`. Leaving the block waits until the peer is paused, at most `limit_s`
         seconds. After `resume`, the peer goes on with its step, even if another peer leads by then.
 
-        The arguments and errors are those of `crash_at`. A real peer stops exactly at the point. A simulated peer sends
-        and acknowledges nothing more, but its disk finishes a write that has begun. It cannot pause at the points
-        `start.*`, which raise `ClusterError`.
+        The arguments and errors are those of `crash_at`. A real peer stops exactly at the point. A simulated peer sends,
+        acknowledges and commits nothing more, and reaches no later point. It cannot pause at the points `start.*`,
+        which raise `ClusterError`.
         """
         block = partial(self._fault_at, "pause_at", name, point, occurrence, limit_s)
         return self._faults.require_async_with("pause_at", block)
@@ -446,7 +446,7 @@ class Cluster(ABC):
             often = f" {occurrence} times" if occurrence > 1 else ""
             state = f"it is down: {why}" if (why := self._down().get(name)) else "it still runs"
             if name in self.addresses() and self._state(name) == "paused":
-                state = "it is paused"
+                state = "it is paused" + ", so it keeps the failpoint until it restarts" * trap.is_left_set
             if is_new and name not in (*self.addresses(), *self._removed):
                 state = "there is no such peer until `add_peer` adds it"
             raise ClusterError(f"{name} has not reached {point}{often} in the block or {limit_s:g} s after it; {state}")

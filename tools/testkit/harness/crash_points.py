@@ -49,6 +49,8 @@ class CrashTrap(Protocol):
 
     paused_ms: int
     """The wall time at which the trap paused the peer, once `has_struck` is true. It stays 0 for a crash."""
+    is_left_set: bool
+    """Whether the trap could not be removed at the end of its block, because a real peer was paused."""
 
     def has_struck(self) -> bool:
         """Return whether the peer that this trap was set for has reached the chosen point in its code, and has crashed

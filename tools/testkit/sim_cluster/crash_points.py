@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import trio
 
@@ -30,12 +31,23 @@ def watch_named_points_of_groups(
     groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup, int, str], None]
 ) -> Iterator[None]:
     """While the block runs, call `seen(group, peer, point)` whenever a peer reaches a named point. `groups` is called
-    each time, so groups that are created later are watched too."""
+    each time, so groups that are created later are watched too.
+
+    A peer that is paused at a point runs on until its next wait, but that has no effect until it is resumed. So the
+    points that it passes meanwhile are reported only then, in order with what it has sent and written.
+    """
+
+    def report(group: SimGroup, peer: int, point: str) -> None:
+        if observe in FAILPOINT_OBSERVERS and peer in group.peers:  # the block or the peer may have ended meanwhile
+            seen(group, peer, point)
 
     def observe(point: Failpoint, by: object) -> None:
         for group in groups():
             if (peer := _peer_at_point(group, by)) is not None:
-                seen(group, peer, point.name)
+                if peer in group.peers and (host := group.peers[peer].host)._is_muted:
+                    host.hold(partial(report, group, peer, point.name))
+                else:
+                    seen(group, peer, point.name)
                 return
 
     FAILPOINT_OBSERVERS.append(observe)
@@ -101,7 +113,7 @@ class SimCrashTrap:
         self._occurrence = occurrence
         self._pauses = pauses
         self._boot = self._reached = self.paused_ms = 0
-        self._struck = False
+        self._struck = self.is_left_set = False
 
     def has_struck(self) -> bool:
         """Return whether the trap has crashed or paused the peer."""

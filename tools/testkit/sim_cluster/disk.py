@@ -8,7 +8,7 @@ of.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random
 from typing import Any, TypeVar
@@ -52,7 +52,8 @@ class SimWriter:
     """A `Writer` on a simulated disk.
 
     `later(delay_s, act)` is the world's scheduler. `hold(act)` returns True while the peer is paused, and then calls
-    `act` when the peer resumes: commits go on during a pause, but the peer is told of them later.
+    `act` when the peer resumes: commits go on during a pause, but the peer is told of them later. Only while
+    `is_at_point()`, which means that the peer is paused at a named point, does the writer stop too.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class SimWriter:
         *,
         hold: Callable[[Callable[[], None]], bool] = lambda act: False,
         on_commit: Callable[[], None] = lambda: None,
+        is_at_point: Callable[[], bool] = lambda: False,
     ) -> None:
         self._engine = engine
         self._later = later
@@ -72,6 +74,8 @@ class SimWriter:
         self._on_fatal = on_fatal
         self._hold = hold
         self._on_commit = on_commit
+        self._is_at_point = is_at_point
+        self._stopped_job: Iterator[bool | None] | None = None
         self.conditions = conditions or DiskConditions()
         self.trap: Callable[[str], None] | None = None
         """Called when a commit is durable but not yet reported, with the name of its step."""
@@ -156,6 +160,8 @@ class SimWriter:
         if kept is not None:
             self.before_commit()
         if kept is None or self._fenced or not self._run_job(kept):
+            if kept is not None and self._stopped_job is not None:  # it goes on as a queued job
+                self._queue(kept)
             return False
         on_done, result = kept[1], self._result
         if self._fenced:
@@ -184,31 +190,45 @@ class SimWriter:
         elif not self._fenced and self._run_job(self._jobs[0]):
             result = self._result
             self._later(self._rng.uniform(*self.conditions.announce_s), lambda: self._notify_done(result))
+        elif not self._fenced and self._stopped_job is not None:
+            self._hold(self._commit)
 
     def _run_job(self, item: _WriteJob) -> bool:
-        """Do one job now, and put its result into `_result`. Returns False if it failed or the peer is dead."""
+        """Do or continue one job, and put its result into `_result`. Returns False if it failed, or if the peer is dead
+        or paused at a named point."""
+        stages, self._stopped_job = self._stopped_job or self._job_stages(item), None
+        while not self._is_at_point():
+            if (has_succeeded := next(stages, False)) is not None:
+                return has_succeeded
+        self._stopped_job = stages
+        return False
+
+    def _job_stages(self, item: _WriteJob) -> Iterator[bool | None]:
+        """Do one job. Yield None wherever it can be stopped, and True when it has succeeded."""
         job, _, _, step = item
         try:
             if self.conditions.error and self._rng.random() < self.conditions.error:
                 raise StoreError("the simulated disk failed")
             step.begin.reach(self)
+            yield None
             txn = self._engine.prepare()
             self._result = job(txn)
             step.commit.reach(self)
+            yield None
             self._engine.commit(txn)
         except EngineFenced:
-            return False
+            return
         except (StoreError, AssertionError) as error:
             self.fence()
             self._on_fatal(error)
-            return False
+            return
         self.commits += 1
         self.room = self.room and self.room - 1
         self._on_commit()
         step.done.reach(self)
         if self.trap is not None:
             self.trap(step.name)
-        return True
+        yield True
 
     def _notify_done(self, result: Any) -> None:
         if self._fenced or self._hold(lambda: self._notify_done(result)):

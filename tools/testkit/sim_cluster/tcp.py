@@ -68,6 +68,16 @@ class PeerWorldHost(Host):
         self.detect_deleted_folder()
         super().start()
 
+    def resume(self) -> None:
+        """See `Host.resume`."""
+        if self.peer is None or not (self.paused and self.peer._is_muted):
+            super().resume()
+            return
+        # The peer may crash or pause at its next point as soon as it resumes, so this machine must be running by then.
+        with self.syncing_state():
+            super().resume()
+        self.peer.mirror_run_state("up")
+
     def detect_deleted_folder(self) -> None:
         """Set `lost_folder` if the test has deleted the folder of this peer's host."""
         with unpatched():
@@ -153,7 +163,8 @@ class TcpHost(SimHost):
     def resume(self) -> None:
         """See `SimHost.resume`."""
         self.machine.resume()
-        super().resume()
+        if not self.machine.paused:  # or it has already been paused at its next point
+            super().resume()
 
 
 class SimTcpRpcClient:

@@ -228,6 +228,7 @@ class SimWorld:
             self._disk_conditions,
             hold=host.hold,
             on_commit=lambda: self._trace.add("commit", self.now(), host.name, kind),
+            is_at_point=lambda: host._is_muted,
         )
 
 

@@ -9,11 +9,13 @@ from typing import Any
 import pytest
 import trio
 
+from shardkv import KvError, NoKey
 from shardkv.testing import Cluster, ClusterError, ProcessCluster, SimCluster, Simulation, World, start_cluster
 from shardkv.tools.cluster import traps
 from shardkv.tools.testkit.harness.scenario import annotate_steps
 from shardkv.tools.testkit.harness.watchdog import find_peer_processes
 from shardkv.tools.testkit.sim_cluster.crash_points import watch_named_points
+from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
 SERVER = "server-1-0"
@@ -123,6 +125,78 @@ def test_a_replaced_leader_sends_its_request_after_the_pause_and_not_before(simu
         assert log.last.index == before + 1
 
     simulate(body, ctrl_peers=3, groups=2)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("call", ["crash_at", "pause_at"])
+@pytest.mark.parametrize("points", ["save.begin save.done", "config.record.done config.current.begin"])
+def test_a_later_point_is_reached_only_after_the_pause(simulate: Simulate, call: str, points: str) -> None:
+    async def body(cluster: SimCluster) -> None:
+        (first, second), name, control = points.split(), "server-0-0", cluster.controller_client()
+        await cluster.settle()
+        async with getattr(cluster, call)(name, second):
+            async with cluster.pause_at(name, first):
+                with pytest.raises(KvError):
+                    await control.leave([2], deadline_s=1)
+            cluster.resume(name)
+        assert cluster._state(name) == ("down" if call == "crash_at" else "paused")
+        assert 2 in (await cluster.stored_config(name)).groups
+        if call == "crash_at":
+            await cluster.start(name)
+        else:
+            cluster.resume(name)
+        await trio.sleep(5)
+        assert 2 not in (await control.query()).groups
+
+    simulate(body, groups=2)
+
+
+async def test_a_point_behind_a_pause_that_never_ends_is_not_reached(shardkv_both):
+    async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
+        await kv.put("first", b"")
+        with pytest.raises(ClusterError, match=r"has not reached save.done in the block .* it is paused") as raised:
+            async with cluster.pause_at(SERVER, "save.done", limit_s=0.1), cluster.pause_at(SERVER, "save.begin"):
+                with pytest.raises(KvError):
+                    await kv.put("key", b"", deadline_s=0.5)
+        assert ("keeps the failpoint" in str(raised.value)) == isinstance(cluster, ProcessCluster)
+
+
+@pytest.mark.medium
+def test_a_trap_whose_block_ended_during_the_pause_does_not_strike(simulate: Simulate) -> None:
+    async def body(cluster: SimCluster) -> None:
+        name, control = "server-0-0", cluster.controller_client()
+        with pytest.raises(ClusterError, match=r"has not reached config\.current\.begin"):
+            async with cluster.crash_at(name, "config.current.begin"), cluster.pause_at(name, "config.record.done"):
+                with pytest.raises(KvError):
+                    await control.leave([2], deadline_s=1)
+        cluster.resume(name)
+        await cluster.settle()
+        assert cluster._state(name) == "running"
+
+    simulate(body, groups=2)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("at_once", [False, True])
+def test_a_write_is_durable_only_from_its_last_point_on(simulate: Simulate, at_once: bool) -> None:
+    async def body(cluster: SimCluster) -> None:
+        kv = cluster.client()
+        for point in ("save.begin", "save.commit", "save.done"):
+            await cluster.settle()
+            cluster.group(1).peers[0].log.conditions = DiskConditions(at_once=at_once)
+            await nothing_is_acknowledged(cluster, kv, point)
+            await cluster.settle()
+            async with cluster.pause_at(SERVER, point):
+                with pytest.raises(KvError):
+                    await cluster.client().put("key", b"value", deadline_s=0.5)
+            await cluster.kill(SERVER)
+            await cluster.start(SERVER)
+            if point != "save.done":
+                with pytest.raises(NoKey):
+                    await kv.get("key")
+        assert (await kv.get("key")).value == b"value"
+
+    simulate(body)
 
 
 def test_a_pause_that_cannot_happen_is_an_error(simulate: Simulate) -> None:
