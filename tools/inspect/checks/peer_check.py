@@ -315,8 +315,8 @@ def missing_event_log_findings(
     if files := [events.file for disk in disks if (events := event_logs[disk.place]) and events.lacks_start]:
         yield peer_findings.event_logs_without_start(files)
     # Only the beginning counts. A later start is also missing if its process ended before it could log it.
-    first_starts = {events.file: next(iter(events.runs), 0) for disk in disks if (events := event_logs[disk.place])}
-    if late := {file: boot for file, boot in first_starts.items() if boot > 1}:
+    summaries = (event_logs[disk.place] for disk in disks)
+    if late := {events.file: events.late_start for events in summaries if events and events.late_start}:
         yield peer_findings.event_logs_without_beginning(late)
 
 

@@ -83,7 +83,8 @@ class EventLogSummary:
     `term` is higher if the peer has been the leader since. `deaths` are the fatal errors, oldest first, and `dead` is
     true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable`
     says why the file could not be read. `lacks_start` is true if it was read, and has no valid "recovered" event.
-    `runs` has the latest run for each number of a start. Its first key is that of the file's first start.
+    `runs` has the latest run for each number of a start. `late_start` is the number of the file's first start if
+    earlier ones are missing, and otherwise 0.
     """
 
     file: Path
@@ -96,6 +97,7 @@ class EventLogSummary:
     unreadable: str = ""
     lacks_start: bool = False
     runs: Mapping[int, LoggedRun] = field(default_factory=dict)
+    late_start: int = 0
 
 
 def read_event_log(directory: Path) -> EventLogSummary | None:
@@ -169,7 +171,7 @@ def _from_last_dated_event(lines: list[str]) -> list[str]:
 def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
     """Build the summary from the `lines` of an event log. Each process logs "imported" first, and "recovered" when it
     has read its disk."""
-    boot = term = began_ms = time_ms = alive_ms = launched_ms = 0
+    boot = term = began_ms = time_ms = alive_ms = launched_ms = launches = late_start = 0
     dead = running = False
     lacks_start = True
     last_entry: list[int] = []
@@ -198,6 +200,7 @@ def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
         if kind == "imported" or (kind == "error" and (dead or event.get("exit") == EXIT_USAGE)):
             launched_ms = time_ms
             running = False
+        launches += kind == "imported"
         if kind == "recovered":
             previous_last_entry = last_entry
             last_entry = _int_list_field(event, "last")
@@ -206,6 +209,9 @@ def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
             boot = _int_field(event, "boot")
             term = _int_field(event, "term")
             began_ms = time_ms
+            # Each earlier process in the file may have counted its start, and ended before it could log it.
+            if not runs and boot > max(launches, 1):
+                late_start = boot
             runs[boot] = LoggedRun(time_ms)
             running = True
             # A kvsrv has no number. Anything else was rewritten by another tool, and cannot be compared with the disk.
@@ -233,7 +239,7 @@ def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
         if kind != "end":
             dead = kind == "error"
     return EventLogSummary(
-        file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts), lacks_start=lacks_start, runs=runs
+        file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts), "", lacks_start, runs, late_start
     )
 
 

@@ -111,3 +111,10 @@ def test_a_file_that_lacks_its_earlier_starts_weakens_the_headline(tmp_path: Pat
     assert "server-1-0.jsonl begins with start number 2" in out
     write_event_log(tmp_path, "server-1-0", STARTED, start_event(101, 2))
     assert headline(judge([tmp_path])) == ALL_SEEN
+
+
+@pytest.mark.parametrize(("launches", "is_whole"), [(1, False), (2, True)])
+def test_a_first_process_may_end_before_it_logs_its_start(tmp_path: Path, launches: int, is_whole: bool) -> None:
+    launch = {"event": "imported"}
+    write_cluster(tmp_path, [START, *SECOND_RUN], *[launch] * launches, start_event(101, 2), launch)
+    assert (headline(judge([tmp_path])) == ALL_SEEN) == is_whole
