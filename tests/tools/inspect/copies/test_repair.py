@@ -206,7 +206,7 @@ def test_a_repaired_peer_neither_votes_nor_campaigns_until_it_has_everything_aga
     core = RaftCore(0, RaftConfig(), started(tmp_path / "new"), Random(1), 0.0)
     now = 0.0
     for term in range(6, 20):
-        now += 30.0
+        core.state.now = now = now + 30.0  # not a pause
         core.on_time(now)
         core.step(Envelope(1, 0, RequestVote(term, LogId(5, 50))), now)
         sent = sent_by(core, now)
