@@ -88,6 +88,13 @@ def test_no_module_is_loaded_under_two_names() -> None:
     }
 
 
+def files_of_the_package() -> set[str]:
+    """A top folder's README only links to other files of a checkout, so it is not installed."""
+    folders = tuple(f"{package}/" for package in PACKAGES)
+    paths = {path for path in Tree(CHECKOUT).paths if path.startswith(folders)}
+    return paths - {f"{folder}README.md" for folder in folders}
+
+
 def lay_out(folder: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (folder / name).parent.mkdir(exist_ok=True)
@@ -114,8 +121,7 @@ def test_everything_names_the_same_version(installed: Install, tmp_path: Path) -
 def test_the_wheel_has_all_files_of_the_package_and_no_tests(installed: Install) -> None:
     (package,) = installed.folder.glob("lib/python*/site-packages/shardkv")
     found = {path.relative_to(package).as_posix() for path in package.rglob("*") if path.is_file()}
-    folders = tuple(f"{package}/" for package in PACKAGES)
-    ours = {path.removeprefix("shardkv/") for path in Tree(CHECKOUT).paths if path.startswith(folders)}
+    ours = {path.removeprefix("shardkv/") for path in files_of_the_package()}
     assert {path for path in found if "__pycache__" not in path} == ours
 
 
@@ -172,8 +178,7 @@ def test_an_sdist_is_whole_and_an_editable_install_of_it_makes_the_links(tmp_pat
     assert build(tmp_path / "zip", "sdist").returncode == 0
     subprocess.run(["tar", "-xf", f"zip/dist/shardkv-{VERSION}.tar.gz"], cwd=tmp_path, check=True)
     source = tmp_path / f"shardkv-{VERSION}"
-    folders = tuple(f"{package}/" for package in PACKAGES)
-    assert {path for path in Tree(CHECKOUT).paths if path.startswith(folders)} <= set(Tree(source).paths)
+    assert files_of_the_package() <= set(Tree(source).paths)
 
     (source / "shardkv/store").write_text("../store")
     (source / "shardkv/tools").write_text("mine")
