@@ -42,9 +42,10 @@ def ignore_pauses(monkeypatch, peers):
     ("seeds", "options"),
     [
         (4, {}),
-        (1, {"tcp": True}),
+        (2, {"tcp": True}),
         (2, {"net": DELAYING}),
         pytest.param(200, {}, marks=CAMPAIGN),
+        pytest.param(50, {"tcp": True}, marks=CAMPAIGN),
         pytest.param(50, {"net": DELAYING}, marks=CAMPAIGN),
     ],
 )

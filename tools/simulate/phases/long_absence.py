@@ -117,6 +117,7 @@ class LongAbsencePhase:
         self.group.start(*returned, self._rng.choice([peer for peer in self.group.names if peer not in returned]))
         await self.group.wait_leader(float("inf"))
         self.group.start()
+        await trio.sleep(0.1)  # a pause stops only the tasks that a peer has already started
 
     def _present(self) -> list[int]:
         return sorted(self.group.names.keys() - self._away)
