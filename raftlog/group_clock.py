@@ -12,7 +12,8 @@ A wall clock can be wrong, or jump. If the group followed it, one wrong clock co
 * **A peer that was paused** ignores the times that have waited for it, and has only a guess until it hears a new one
   (`shardkv.raftlog.state.CoreState.woke_at`).
 * **Each peer stores** the time together with its own wall time (`StoredTime`), and again when they have moved apart.
-  After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows.
+  After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows. The
+  exception is a wall clock that was far behind and has been corrected (`StoredTime.at`).
 * **A new leader** takes the median of the peers that voted for it. If some of them have heard a leader lately, only
   those count. The others give a *guess*: what they have counted, or their wall time if they never knew the time.
   The guess of a peer that is behind counts for no more than the leader's own (`shardkv.raftlog.election`).
@@ -47,6 +48,10 @@ adjustment moves it so far."""
 SLEW_SETTLED_AFTER_S = 10.0
 """An adjustment counts as finished when the group's time has hardly moved against the wall clock for this long."""
 
+DEAD_BATTERY_THRESHOLD_MS = 86_400_000
+"""A wall clock that is further behind the group's time has lost its date, and somebody is likely to correct it. A wrong
+time zone explains less."""
+
 
 class StoredTime(NamedTuple):
     """The group's time and a peer's wall time at the same moment, in ms."""
@@ -56,6 +61,10 @@ class StoredTime(NamedTuple):
 
     def at(self, wall_ms: int) -> int:
         """Return the group's time at the moment when the same wall clock shows `wall_ms`."""
+        if self.time_ms - self.wall_ms > DEAD_BATTERY_THRESHOLD_MS and wall_ms >= self.time_ms:
+            # The clock was probably corrected. Counting that as downtime would put the group's time years ahead, and it
+            # cannot go back. If it was downtime after all, this guess is too early, which only lets keys live longer.
+            return wall_ms
         return self.time_ms + max(wall_ms - self.wall_ms, 0)
 
 

@@ -102,6 +102,24 @@ def test_downtime_is_what_the_own_wall_clock_has_advanced(advanced_ms: int, down
     assert clock.time_ms() == DAY_MS + downtime_ms
 
 
+@pytest.mark.parametrize(
+    ("behind_ms", "wall_ms", "wanted_ms"),
+    [
+        pytest.param(8 * DAY_MS, 9 * DAY_MS + 7_000, 9 * DAY_MS + 7_000, id="corrected"),
+        pytest.param(DAY_MS + 1, 9 * DAY_MS, 9 * DAY_MS, id="just corrected"),
+        pytest.param(8 * DAY_MS, DAY_MS + 7_000, 9 * DAY_MS + 7_000, id="still wrong"),
+        pytest.param(8 * DAY_MS, 9 * DAY_MS - 1, 17 * DAY_MS - 1, id="not yet at the stored time"),
+        pytest.param(DAY_MS, 9 * DAY_MS, 10 * DAY_MS, id="a wrong time zone"),
+        pytest.param(-2 * DAY_MS, 11 * DAY_MS + 7_000, 9 * DAY_MS + 7_000, id="ahead"),
+    ],
+)
+def test_a_wall_clock_that_was_days_behind_and_has_passed_the_stored_time_was_corrected(
+    behind_ms: int, wall_ms: int, wanted_ms: int
+) -> None:
+    clock = Host(wall_ms).clock(StoredTime(9 * DAY_MS, 9 * DAY_MS - behind_ms))
+    assert clock.guess_ms() == wanted_ms
+
+
 def test_a_heartbeat_that_has_waited_through_a_suspend_does_not_undo_it() -> None:
     host = Host(DAY_MS)
     clock = host.clock()
