@@ -120,9 +120,13 @@ class ControllerCheckIn:
         epoch, num = _epoch_and_config_num(body)
         retired, tokens = reply.fields[2:]
         has_configuration = num > 0
-        # Only a configuration can have given this group shards, so these controllers do not know the cluster's past.
+        # Only a configuration can have given this group shards. Either the first one is not committed yet, or these
+        # controllers do not know the cluster's past. The reply is the same in both cases.
         if not has_configuration and self._past().had_shards:
-            raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
+            raise Refused(
+                "they have no configuration. That is normal until the cluster's first change has ended: see "
+                "`shardkv ctrl status`. Only if they have lost their data, run `shardkv ctrl rebuild`"
+            )
         self._check_epoch(epoch)
         if retired is True:  # the field is unchecked, and no other value may end the peer forever
             self._store(GROUP_RETIRED_FILE, f"{Retired(self._gid)}\n")

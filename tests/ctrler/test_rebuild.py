@@ -224,7 +224,7 @@ def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
         with pytest.raises(Refused, match="group 1 has had shards"):
             await control.init({1: old._servers(1)})
         await standing_of(new, 3, StoredEpochAndShardUse()).ask(taken.append, 5)
-        with pytest.raises(Refused, match="no configuration"):
+        with pytest.raises(Refused, match=r"no configuration.*until.*first change.*lost their data.*ctrl rebuild"):
             await standing_of(new, 2, StoredEpochAndShardUse(0, True)).ask(taken.append, 5)
         assert not taken
         old.start_group(3)
