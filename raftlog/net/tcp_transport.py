@@ -154,6 +154,11 @@ class TcpTransport:
         """Return whether there is a connection to this peer."""
         return peer in self._links and self._links[peer].connected
 
+    def can_send_to(self, peer: int) -> bool:
+        """Return whether there is a connection to this peer that no test has cut. After a real cut, TCP's keepalive
+        closes even an idle connection, but a test's cut leaves it open."""
+        return self.reaches(peer) and not is_link_cut(self._links[peer].address)
+
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Send a batch of messages without blocking, and drop those that cannot be sent soon. A message shared by
         several envelopes is encoded once."""

@@ -460,6 +460,8 @@ class RaftReplica(Replica):
             result["election_timeout_ms"] = self.settings.election_timeout_ms
         if short := followers_short_of_space(node):
             result["short_followers"] = short
+        if unreached := [peer for peer in node.core.state.peers() if not self._transport.can_send_to(peer)]:
+            result["unreached"] = unreached
         return result
 
     # --- its work ----------------------------------------------------------------------------------------------------

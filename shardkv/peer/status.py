@@ -175,6 +175,8 @@ class ReplicaStatus(TypedDict):
     """The election timeout, if it is not the default."""
     short_followers: NotRequired[list[int]]
     """The followers that have told this leader that they are short of space, if there are any."""
+    unreached: NotRequired[list[int]]
+    """The other members to which the peer has no connection at this moment, if there are any. They may just be down."""
 
 
 class HostStatus(TypedDict, total=False):

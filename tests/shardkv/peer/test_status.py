@@ -30,7 +30,7 @@ async def test_a_peer_tells_the_keys_of_the_type_and_ends_when_asked(tmp_path, s
         assert await request_peer_shutdown(rpc, manifest.controllers[0], 30)
     optional = PeerStatus.__optional_keys__ if store == "kvraft" else HostStatus.__optional_keys__
     optional -= {"refusal", "election_timeout_ms"}  # only while it is refused, and only if it is set
-    optional -= {"short_followers", "leftovers"}  # only while there are some
+    optional -= {"short_followers", "leftovers", "unreached"}  # only while there are some
     assert code == Code.OK and status.keys() == PeerStatus.__required_keys__ | optional
     assert status["port"].keys() == PortStatus.__annotations__.keys()
     assert decode_status(status) == status
