@@ -27,6 +27,8 @@ other effects:
 6. **A peer with a slow disk does not lead.** If a save takes longer than `storage_slow_s`, a leader hands over to a
    peer with a faster disk. If it takes longer than `storage_stall_s`, the node exits. A wait for space does not count.
 7. **The node may finish a save at once.** It then calls `saved()` before anything else. No other rule changes.
+8. **A peer that wakes from a pause doubts the group's time.** It ignores the time in heartbeats that may have waited for
+   it, drops such votes, and takes no entries until it has learnt the time again (`pauses`).
 """
 
 from __future__ import annotations
@@ -58,7 +60,6 @@ from shardkv.raftlog.messages import (
 from shardkv.raftlog.state import (
     NO_EFFECTS,
     PROBE_PRESUMED_LOST,
-    TURNS_AFTER_PAUSE,
     Candidate,
     CoreState,
     Effects,
@@ -104,8 +105,8 @@ class RaftCore:
             stalls_at = state.durability.in_flight_since + state.config.storage_stall_s
             # Regular calls during a save let `CoreState.at` tell a paused process from a slow disk.
             due = min(stalls_at, state.now + state.config.election_min_s)
-        if state.reads_old_messages:
-            due = min(due, state.now + state.config.heartbeat_s / TURNS_AFTER_PAUSE)
+        if state.doubt.reads_old_messages(state.now):
+            due = min(due, state.now + state.doubt.turn_s)
         match state.role:
             case Leader() as leader:
                 # At `ask_due` an append is late, and at `read_due` a read. Each needs an extra heartbeat.
@@ -287,7 +288,7 @@ class RaftCore:
         match message:
             case RequestVote():
                 election.on_request_vote(state, sender, message, now)
-            case VoteReply(granted=True, pre=False) if state.reads_old_messages:
+            case VoteReply(granted=True, pre=False) if state.doubt.reads_old_messages(state.now):
                 state.mark("vote dropped after a pause")  # its time may be old; the candidate asks again
             case VoteReply():
                 # True means that this reply has completed a majority.
@@ -324,7 +325,7 @@ class RaftCore:
         match message:
             # A peer that has not heard the time since its pause must stay behind: only then is its guess of the time
             # distrusted in an election, even after a crash. The leader finds the loss with its next heartbeat.
-            case AppendEntries() | SnapshotChunk() if self.state.woke_at is not None:
+            case AppendEntries() | SnapshotChunk() if self.state.doubt.time_is_guess:
                 self.state.mark("entries dropped after a pause")
                 follower.on_leader_contact(self.state, sender, now)
             case AppendEntries():

@@ -167,7 +167,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     # The winner sets the group's time from its voters' guesses, and trusts one less that lacks entries.
     # The programs of a lower level could not decode that flag.
     behind = state.log.last < message.last and state.committed_level >= features.VOTE_REPLY_BEHIND_FLAG
-    time_ms = state.time_ms() if state.woke_at is None else 0
+    time_ms = 0 if state.doubt.time_is_guess else state.time_ms()
     state.promise(sender, VoteReply(state.term, True, False, time_ms, state.guess_ms(), behind))
 
 

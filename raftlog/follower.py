@@ -148,8 +148,8 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
         state.loss.without_lease = (state.term, sender)
     # The time in a heartbeat that has waited is old. It is answered all the same, or a short stall would cost the leader
     # its majority.
-    if not state.reads_old_messages:
-        state.woke_at = None
+    if not state.doubt.reads_old_messages(now):
+        state.doubt.heard_leader()
         # 0 means that the heartbeat carries no time.
         if message.time_ms:
             state.hear_time(message.time_ms)

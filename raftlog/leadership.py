@@ -347,9 +347,8 @@ def _record_reply(state: CoreState, leader: Leader, progress: Progress, context:
         progress.lease_from = leader.context_sent.get(context, progress.lease_from)
         if counts:
             confirm_reads(state, leader)
-        # If a majority has answered since this leader's pause, nobody else has led and changed the time meanwhile.
-        if state.woke_at is not None and _confirmed_at(state, leader) >= state.woke_at:
-            state.woke_at = None
+        if state.doubt.time_is_guess:
+            state.doubt.lead_confirmed(_confirmed_at(state, leader))
 
 
 MIN_BYTES_TO_MEASURE_LINK = 16 << 10

@@ -87,7 +87,7 @@ class NodeTime:
         if role is not self._leadership:
             self._leadership = role
             latest = max(self._node.rsm.time_ms, state.log.last_time_ms)
-            self.group_clock.begin(latest, tuple(state.voters.values()), was_paused=state.woke_at is not None)
+            self.group_clock.begin(latest, tuple(state.voters.values()), was_paused=state.doubt.time_is_guess)
         return self.group_clock.time_ms()
 
     def store(self, threshold: StoreTimeThreshold) -> None:

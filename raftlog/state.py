@@ -22,6 +22,7 @@ from shardkv.raftlog.group_clock import VoterClockOffsets
 from shardkv.raftlog.journal_lines import DROPPED_ENTRIES_LINE, PAUSED_LINE_PREFIX
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.messages import AppendEntries, Envelope, Message
+from shardkv.raftlog.pauses import PauseDoubt
 from shardkv.raftlog.types import (
     ZERO_LOG_ID,
     Entry,
@@ -497,10 +498,6 @@ STATELESS_ELECTION_DELAY_FACTOR = 8
 """A peer without a state waits this many times longer before it campaigns, because others can serve clients."""
 
 
-TURNS_AFTER_PAUSE = 4
-"""A woken peer distrusts messages for one heartbeat interval, and for at least this many calls of its core."""
-
-
 class CoreState:
     """The state of one core.
 
@@ -558,9 +555,7 @@ class CoreState:
         """Called with the time in each heartbeat of the leader."""
         self.voters: dict[PeerId, VoterClockOffsets] = {}
         """What the peers that voted for this one last said about the time."""
-        self.woke_at: float | None = None
-        """When this process woke from a pause, plus its stalls just afterwards. It is None again once this peer has heard the
-        time from a leader, or a majority has confirmed its lead. Until then its time is only a guess."""
+        self.doubt = PauseDoubt(config.heartbeat_s)
         self.outbox: list[Envelope] = []
         self.reads_done: list[ReadDone] = []
         self.snapshots: list[Envelope] = []
@@ -589,9 +584,7 @@ class CoreState:
         (see `RaftCore.deadline`). A gap of twice that means that this process did not run. Then its disk did not work
         either, so the gap does not count as time of the save."""
         gap = now - self.now
-        # A process that stalls again just after its pause has not read its sockets meanwhile.
-        if self.woke_at is not None and self.reads_old_messages:
-            self.woke_at += max(gap - self.config.heartbeat_s / TURNS_AFTER_PAUSE, 0)
+        self.doubt.advance(self.now, now)
         if gap > self.config.heartbeat_s:
             since = self.durability.in_flight_since
             if since is not None and gap > 2 * self.config.election_min_s:
@@ -600,10 +593,10 @@ class CoreState:
         self.now = now
 
     def _note_pause(self, now: float) -> None:
-        """Set `woke_at` if this peer's timer is so late that another peer may have timed out. A leader also adds a
-        journal line."""
+        """Begin to doubt the time if this peer's timer is so late that another peer may have timed out. A leader also
+        adds a journal line."""
         if (late_s := now - self.call_due) > self.config.election_min_s - self.config.heartbeat_s:
-            self.woke_at = now
+            self.doubt.woke(now)
             if isinstance(self.role, Leader):
                 self.note(f"{PAUSED_LINE_PREFIX}{round(1000 * late_s)}")
 
@@ -615,12 +608,6 @@ class CoreState:
         # A candidate asks again much sooner than its election times out.
         timeout = self.election_deadline if isinstance(self.role, Follower) else self.now
         return max(timeout, self.now + self.config.election_min_s)
-
-    @property
-    def reads_old_messages(self) -> bool:
-        """Whether this process has only just woken from a pause, so that a message may have waited for it in a socket.
-        The time in such a message is old, and nothing in the message says so."""
-        return self.woke_at is not None and self.now < self.woke_at + self.config.heartbeat_s
 
     # --- facts ---------------------------------------------------------------------------------------------------
 

@@ -63,6 +63,7 @@ PURE_MODULES: dict[str, frozenset[str]] = {
             *("shardkv.raftlog.types", "shardkv.raftlog.messages", "shardkv.raftlog.config", "shardkv.raftlog.log"),
             *("shardkv.raftlog.state", "shardkv.raftlog.election", "shardkv.raftlog.follower"),
             *("shardkv.raftlog.rollback", "shardkv.raftlog.member_rules", "shardkv.raftlog.failover"),
+            "shardkv.raftlog.pauses",
             *("shardkv.raftlog.leadership", "shardkv.raftlog.core", "shardkv.raftlog.invariants"),
             *("shardkv.raftlog.window", "shardkv.raftlog.refusals", "shardkv.raftlog.incarnations"),
             *("shardkv.raftlog.group_clock", "shardkv.raftlog.features", "shardkv.raftlog.journal_lines"),

@@ -364,12 +364,12 @@ MACHINES = (
     Mutant(
         "old-heartbeats-tell-the-time",
         "a peer believes the time in the heartbeats that waited through its pause, and sets the group's time back",
-        (Edit("shardkv.raftlog.follower", "    if not state.reads_old_messages:", "    if True:"),),
+        (Edit("shardkv.raftlog.follower", "    if not state.doubt.reads_old_messages(now):", "    if True:"),),
     ),
     Mutant(
         "woken-leader-knows-the-time",
         "a leader that was paused votes with its own count of the time as if it were the group's, so keys expire early",
-        (Edit("shardkv.raftlog.election", "state.time_ms() if state.woke_at is None else 0", "state.time_ms()"),),
+        (Edit("shardkv.raftlog.election", "0 if state.doubt.time_is_guess else state.time_ms()", "state.time_ms()"),),
     ),
     Mutant(
         "time-moves-back",

@@ -31,6 +31,13 @@ def entry(term, index, data=b"data"):
     return Entry(LogId(term, index), EntryKind.COMMAND, data)
 
 
+def pass_time_until(core, end):
+    """Advance the core's clock in steps that are too short for a pause. No timer fires."""
+    state = core.state
+    while state.now < end:
+        state.at(min(state.now + state.doubt.turn_s, end))
+
+
 class LoneCore:
     """Entry 1 has the members, and `terms` are those of the further entries. Those up to `base` are compacted."""
 
@@ -113,8 +120,18 @@ class LoneCore:
         self.core.step(Envelope(sender, 0, message), self.now)
         return self.settle()
 
-    def wait(self, seconds):
+    def pass_time(self, seconds):
+        """Time passes while the process runs. No timer fires."""
         self.now += seconds
+        pass_time_until(self.core, self.now)
+
+    def pause(self, seconds):
+        """The process stands still. The core finds that out with its next call."""
+        self.now += seconds
+
+    def wait(self, seconds):
+        """Time passes, and then the timers that are due fire."""
+        self.pass_time(seconds)
         self.core.on_time(self.now)
         return self.settle()
 
@@ -125,7 +142,7 @@ class LoneCore:
 
     def elected(self):
         """It has won, at a whole second. Nobody has answered its first append."""
-        self.now = self.state.now = float(int(self.state.election_deadline) + 1)  # not a pause
+        self.now = float(int(self.state.election_deadline) + 1)
         self.wait(0)
         term = self.state.term + 1
         for pre in (True, False):

@@ -4,7 +4,9 @@
     timeout 0               let time pass until peer 0's election time-out, and fire it
     tick 0                  let a heartbeat's time pass at peer 0
     look 0                  peer 0 does what is due by now
-    pass 0.7                let time pass (seconds), nobody does anything
+    pass 0.7                let time pass (seconds); the peers run, but no timer fires
+    pause 1, resume 1       peer 1's process stands still while time passes, and its messages wait; it goes on
+    clocks                  the running peers keep the group's time from now on, and say which times they believe
     deliver 0->1            deliver what waits from 0 to 1; `deliver all` until nothing moves
     drop 0->1               lose what waits
     save 0                  peer 0's save in flight becomes durable and is announced
@@ -35,7 +37,7 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.invariants import GroupHistoryChecker, check_core
 from shardkv.raftlog.messages import Envelope, Message
-from shardkv.raftlog.state import Save
+from shardkv.raftlog.state import CoreState, Save
 from shardkv.raftlog.storage import EMPTY_MEMBERSHIP, bootstrap_entry
 from shardkv.raftlog.types import (
     ZERO_LOG_ID,
@@ -49,6 +51,7 @@ from shardkv.raftlog.types import (
     Proposal,
     VotingMode,
 )
+from tests.raftlog.lone_core import pass_time_until
 
 
 class Peer:
@@ -88,6 +91,7 @@ class Script:
         self.watched = self.printing = True
         self.delayed: dict[tuple[int, int], list[Envelope]] = {}
         self.copies: dict[int, Peer] = {}
+        self.paused: set[int] = set()
 
     def run(self, text: str) -> str:
         """The script with its output in place of the old one (lines that begin with a space)."""
@@ -118,14 +122,12 @@ class Script:
             peer.start(self.now)
 
     def timeout(self, peer: str) -> None:
-        self.now = max(self.now, self.core(peer).state.election_deadline)
-        self.core(peer).on_time(self.now)
-        self.settle(int(peer))
+        self.pass_until(max(self.now, self.core(peer).state.election_deadline))
+        self.look(peer)
 
     def tick(self, peer: str) -> None:
-        self.now += RaftConfig().heartbeat_s
-        self.core(peer).on_time(self.now)
-        self.settle(int(peer))
+        self.pass_until(self.now + RaftConfig().heartbeat_s)
+        self.look(peer)
 
     def look(self, peer: str) -> None:
         self.core(peer).on_time(self.now)
@@ -135,15 +137,42 @@ class Script:
         self.auto = word == "on"
 
     def pass_(self, seconds: str) -> None:
-        self.now += float(seconds)
+        self.pass_until(self.now + float(seconds))
+
+    def pass_until(self, end: float) -> None:
+        self.now = end
         for peer in self.peers:
-            if peer.core is not None:
-                peer.core.state.now = self.now  # not a pause
+            if peer.core is not None and peer.me not in self.paused:
+                pass_time_until(peer.core, end)
+
+    def pause(self, peer: str) -> None:
+        self.paused.add(int(peer))
+
+    def resume(self, peer: str) -> None:
+        self.paused.remove(int(peer))
+        self.core(peer).state.at(self.now)
+
+    def clocks(self) -> None:
+        for peer in self.peers:
+            self._give_clock(self.core(peer.me).state)
+
+    def _give_clock(self, state: CoreState) -> None:
+        """The true time begins at 1000 ms. A leader knows it, and a follower counts on from what it has believed."""
+
+        def true_ms() -> int:
+            return 1000 + round(1000 * self.now)
+
+        def hear_time(time_ms: int) -> None:
+            error_ms = time_ms - true_ms()
+            state.guess_ms = state.time_ms = lambda: true_ms() + error_ms
+            self.say(f"{state.me} believes the time {time_ms}")
+
+        state.guess_ms, state.time_ms, state.hear_time = true_ms, true_ms, hear_time
 
     def deliver(self, which: str) -> None:
         if which == "all":
             for _ in range(200):
-                wires = [w for w, envelopes in sorted(self.wires.items()) if envelopes]
+                wires = [w for w, envelopes in sorted(self.wires.items()) if envelopes and w[1] not in self.paused]
                 if not wires:
                     return
                 for a, b in wires:
@@ -153,6 +182,7 @@ class Script:
         self._deliver(int(a), int(b))
 
     def _deliver(self, a: int, b: int) -> None:
+        assert b not in self.paused, f"peer {b} is paused"
         envelopes, self.wires[a, b] = self.wires.get((a, b), []), []
         if self.peers[b].core is None:
             return

@@ -63,10 +63,10 @@ def test_each_step_of_an_election_has_a_whole_timeout():
     lone = LoneCore()
     lone.time_out()
     assert lone.state.election_deadline >= lone.now + 0.5
-    lone.now = lone.state.election_deadline - 0.01
+    lone.pass_time(lone.state.election_deadline - 0.01 - lone.now)
     lone.hear(1, VoteReply(2, True, pre=True))
     assert lone.state.election_deadline >= lone.now + 0.5
-    lone.now = lone.state.election_deadline - 0.01
+    lone.pass_time(lone.state.election_deadline - 0.01 - lone.now)
     for voter in (1, 2):
         assert role(lone) is RaftRole.CANDIDATE
         lone.hear(voter, VoteReply(2, False))
@@ -133,7 +133,7 @@ def test_bytes_that_come_from_the_leader_postpone_an_election_and_those_of_other
         lone = LoneCore()
         lone.hear(1, Heartbeat(1, 0))
         for _ in range(4):
-            lone.now += 0.375
+            lone.pass_time(0.375)
             lone.call("on_partial_message", sender)
         lone.wait(0)
         assert (role(lone) is RaftRole.FOLLOWER) == stays
@@ -166,7 +166,7 @@ def test_a_peer_that_may_not_campaign_has_only_the_timer_that_shows_a_pause():
 
 def test_a_peer_that_is_formed_saves_that_and_waits_a_whole_timeout():
     lone = LoneCore(hard=FORMING)
-    lone.now = 50.0
+    lone.pass_time(50)
     lone.call("formed")
     assert (lone.saved.mode, lone.notes) == (VotingMode.VOTER, ["formed"]) and lone.core.deadline() >= 50.5
 
@@ -258,7 +258,7 @@ def test_only_a_pre_vote_after_a_lost_leader_is_withdrawn_for_a_better_one(has_l
 def test_a_follower_of_an_idle_group_asks_its_leader_before_a_pre_vote_unless_it_has_lost_it():
     lone, asked = LoneCore(), RequestVote(2, FIRST, pre=True)
     lone.hear(1, Heartbeat(1, 0, idle=True, no_lease=True))
-    lone.now += 0.75
+    lone.pass_time(0.75)
     assert lone.hear(2, asked) == [HeartbeatReply(1, 0)] and not lone.hear(2, asked)
     assert lone.hear(2, RequestVote(1, FIRST)) == [VoteReply(1, False)]
     lone.call("unreachable", 1)

@@ -19,10 +19,10 @@ def test_no_follower_wins_while_the_leader_reads_by_its_lease() -> None:
         script.run("drop 0->2\npass 0.001\ndeliver all")
         script.core(1).state.rng = Random(seed)
         script.run("wake 1\ndrop 1->0")
-        script.now = script.core(1).state.election_deadline + 0.0001
+        script.pass_until(script.core(1).state.election_deadline + 0.0001)
         script.run("look 1\ndrop 1->0")
         for _ in range(6):
-            script.now += 0.001
+            script.run("pass 0.001")
             script.run("deliver 1->2\ndeliver 2->1\ndrop 1->0\ndrop 2->0")
         if script.core(1).state.role_name.name == "LEADER":
             elected += 1
@@ -35,7 +35,7 @@ def test_a_follower_asks_its_silent_leader_before_it_helps_to_replace_it() -> No
     script = Script()
     script.run(IDLE)
     script.run("deliver all\npass 0.5\nwake 1\ndrop 1->0")  # its question to the leader is lost
-    script.now = script.core(1).state.election_deadline + 0.0001
+    script.pass_until(script.core(1).state.election_deadline + 0.0001)
     script.run("look 1\ndeliver all\npass 0.01\ndeliver all\npass 0.01\ndeliver all")
     assert script.core(0).state.role_name.name == "LEADER"
     assert len({script.core(peer).state.term for peer in range(3)}) == 1
@@ -46,7 +46,7 @@ def test_a_follower_that_has_just_asked_its_silent_leader_waits_for_the_answer()
     script = Script()
     script.run(IDLE)
     script.run("deliver all\npass 0.35\nwake 1\ndrop 1->0")
-    script.now = script.core(1).state.election_deadline + 0.0001
+    script.pass_until(script.core(1).state.election_deadline + 0.0001)
     script.run("wake 2\nlook 1\ndeliver 1->2\ndeliver 2->1\ndeliver all\nlook 0\ndeliver all")
     assert script.core(0).state.role_name.name == "LEADER"
     assert len({script.core(peer).state.term for peer in range(3)}) == 1

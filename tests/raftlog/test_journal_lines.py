@@ -87,7 +87,8 @@ def test_a_leader_without_answers_says_so_and_its_next_election_is_not_due_to_it
 def test_a_leader_notes_a_pause_in_which_a_follower_may_time_out(silent_s, notes):
     lone = LoneCore().leading()
     lone.beats(1, 1, 2)
-    lone.wait(silent_s)
+    lone.pause(silent_s)
+    lone.call("on_time")
     assert lone.notes == notes
 
 

@@ -53,7 +53,7 @@ INPUTS = {
 @pytest.mark.parametrize("method", [*INPUTS][:6])
 def test_a_leader_without_a_majority_steps_down_before_any_input(method):
     lone = LoneCore(level=HIGHEST_LEVEL - 1).leading()
-    lone.now += 1.5
+    lone.pass_time(1.5)
     lone.call(method, *INPUTS[method])
     assert (lone.leads, lone.last, lone.got("send")) == (False, 2, [])
 
@@ -64,7 +64,7 @@ def test_any_input_shows_that_the_process_ran_while_its_disk_hung(method):
     lone.saves = False
     lone.hear(1, Heartbeat(2, 0))
     for _ in range(10):
-        lone.now += 0.5
+        lone.pass_time(0.5)
         lone.call(method, *INPUTS[method])
     lone.wait(0)
     assert lone.state.stalled and lone.core.deadline() == INFINITY
@@ -99,7 +99,7 @@ def test_a_fast_link_gets_a_larger_window_and_a_slow_one_no_append_of_that_size(
     assert not lone.got("send")
     lone.answer(1, received=3)
     assert appended(lone, 1) == [[4]]
-    lone.now += 1.0
+    lone.pass_time(1.0)
     lone.ack(2, match=3)
     lone.ack(1, 2)
     lone.call("propose_many", [Proposal(bytes(200 << 10))] * 2)
@@ -135,7 +135,7 @@ def test_an_append_is_sent_again_only_after_a_later_heartbeat_has_overtaken_it_f
     lone = LoneCore().leading()
     lone.beats(1, 1)
     lone.propose()
-    lone.now += 1 / 32
+    lone.pass_time(1 / 32)
     lone.answer(1)
     assert not appended(lone, 1)
     lone.wait(0)
@@ -344,7 +344,7 @@ def test_late_news_of_a_peer_change_nothing_once_it_or_the_lead_is_gone(gone, ne
 @pytest.mark.parametrize(("peer", "counts", "leads"), [(1, True, True), (1, False, False), (3, True, False)])
 def test_only_a_voter_that_counts_keeps_a_leader_in_office(peer, counts, leads):
     lone = LoneCore(3, 1).leading()
-    lone.now += 0.75
+    lone.pass_time(0.75)
     lone.answer(peer, counts=counts)
     lone.wait(0.75)
     assert lone.leads == leads
@@ -352,7 +352,7 @@ def test_only_a_voter_that_counts_keeps_a_leader_in_office(peer, counts, leads):
 
 def test_bytes_that_move_keep_a_leader_in_office():
     lone = LoneCore().leading()
-    lone.now += 0.75
+    lone.pass_time(0.75)
     lone.call("on_partial_message", 1)
     lone.wait(0.75)
     assert lone.leads
@@ -470,7 +470,7 @@ def test_the_lead_goes_only_to_another_voter_that_has_the_whole_log_and_writes_w
     lone.propose()
     assert [lone.call("transfer", peer) for peer in (0, 3, 9, 1)] == [False, False, False, True]
     assert not lone.told(TransferNow)
-    lone.now += 1 / 64
+    lone.pass_time(1 / 64)
     lone.call("transfer", 1)
     lone.ack(1)
     assert lone.told(TransferNow) == [1] and not lone.settle()
@@ -516,7 +516,7 @@ def test_a_slow_disk_hands_over_only_to_a_peer_with_space_that_is_twice_as_fast(
     lone = LoneCore().leading()
     lone.saves = False
     lone.propose()
-    lone.now += took_s
+    lone.pass_time(took_s)
     lone.ack(1)
     lone.answer(1, **fields)
     lone.wait(1 - took_s)
@@ -597,7 +597,7 @@ def test_a_leader_wakes_when_its_save_becomes_slow_and_when_a_transfer_ends():
     lone.propose()
     assert lone.core.deadline() == lone.now + 1 / 64
     lone = LoneCore().leading()
-    lone.now += 1 / 64
+    lone.pass_time(1 / 64)
     lone.call("transfer", 1)
     lone.wait(7 / 64)
     lone.beats(7, 1)

@@ -41,7 +41,7 @@ from shardkv.raftlog.rsm import MAX_REQUESTS_PER_OPERATION, InFlightOperations
 from shardkv.raftlog.storage import index_key, read_group_and_wall_time
 from shardkv.raftlog.submissions import split_into_entry_batches
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Member, Shortage, VotingMode
-from tests.raftlog.lone_core import entry
+from tests.raftlog.lone_core import entry, pass_time_until
 from tests.raftlog.lone_node import LoneNode, commands
 
 A, B, C = b"a", b"b", b"c"
@@ -433,7 +433,7 @@ async def test_a_follower_with_a_long_backlog_takes_no_entries_but_answers_heart
     assert (peer.rows, peer.state.log.last.index) == ([A], 4)
     if long == "time":
         peer.spent_s = LONG_APPLY_BACKLOG_AGE_S + 0.01
-        peer.state.now += peer.spent_s  # not a pause
+        pass_time_until(peer.node.core, peer.node.clock())
     else:
         monkeypatch.setattr("shardkv.raftlog.backlog.LONG_APPLY_BACKLOG_BYTES", 64)
     await peer.hear(1, Heartbeat(1, 0))

@@ -29,9 +29,9 @@ def follower(**options):
 @pytest.mark.parametrize("first", ["nothing", "a timer", "a part of a message"])
 def test_a_woken_follower_answers_the_heartbeats_that_have_waited_but_does_not_believe_their_time(first):
     lone, believed = follower()
-    lone.now += 30
+    lone.pause(30)
     if first == "a timer":
-        lone.wait(0)
+        lone.call("on_time")
     elif first == "a part of a message":
         lone.call("on_partial_message", 1)
     lone.hear(1, Heartbeat(1, 0, 5, time_ms=1100))
@@ -43,7 +43,7 @@ def test_a_woken_follower_answers_the_heartbeats_that_have_waited_but_does_not_b
 
 def test_a_woken_follower_stays_behind_until_it_has_heard_the_time():
     lone, _ = follower()
-    lone.now += 30
+    lone.pause(30)
     for _ in range(20):
         assert lone.hear(1, APPEND) == [] and lone.last == 2
         assert lone.wait(0.125) == [], "dropped entries still show that the leader is alive"
@@ -55,7 +55,7 @@ def test_a_woken_follower_stays_behind_until_it_has_heard_the_time():
 def test_a_peer_without_an_election_timer_notices_its_pause_too():
     lone, believed = follower()
     lone.state.slow = True
-    lone.now += 30
+    lone.pause(30)
     lone.hear(1, Heartbeat(2, 0, time_ms=1100))
     assert (lone.state.term, believed) == (2, [1000])
 
@@ -70,10 +70,10 @@ def test_a_peer_without_an_election_timer_does_not_take_silence_for_a_pause():
 
 def test_a_peer_that_stalls_again_and_again_believes_a_heartbeat_only_after_some_turns():
     lone, believed = follower()
-    lone.now += 30
+    lone.pause(30)
     for turn in range(5):
         lone.hear(1, Heartbeat(1, 0, time_ms=1100 + turn))
-        lone.now += 0.25
+        lone.pause(0.25)
     assert believed == [1000, 1104]
 
 
@@ -82,14 +82,14 @@ def test_a_candidate_notices_a_pause_within_a_long_election_timeout():
     lone.time_out()
     lone.hear(1, VoteReply(2, True, pre=True))
     lone.state.election_deadline = lone.now + 5  # as after several elections that have failed
-    lone.now += 4
+    lone.pause(4)
     lone.hear(1, VoteReply(2, True, False, 1000, 1000))
     assert not lone.leads
 
 
 def test_a_stall_within_the_election_timeout_loses_nothing():
     lone, believed = follower()
-    lone.now = lone.state.election_deadline + 0.3
+    lone.pause(lone.state.election_deadline + 0.3 - lone.now)
     lone.hear(1, APPEND)
     lone.hear(1, Heartbeat(1, 0, time_ms=1100))
     assert (lone.last, believed) == (3, [1000, 1100])
@@ -97,7 +97,7 @@ def test_a_stall_within_the_election_timeout_loses_nothing():
 
 def test_a_woken_peer_votes_at_once_but_only_with_a_guess_of_the_time():
     lone, _ = follower()
-    lone.now += 30
+    lone.pause(30)
     (reply,) = lone.hear(2, RequestVote(2, LogId(1, 2)))
     assert (reply.granted, reply.time_ms) == (True, 0)
     run_for(lone, 0.125)
@@ -110,10 +110,10 @@ def test_a_woken_candidate_asks_again_for_the_votes_that_have_waited():
     lone = LoneCore()
     lone.time_out()
     lone.hear(1, VoteReply(2, True, pre=True))
-    lone.now += 30
+    lone.pause(30)
     lone.hear(1, VoteReply(2, True, False, 1000, 1000))
     assert not lone.leads and not lone.state.voters
-    lone.wait(0)
+    lone.call("on_time")
     lone.hear(1, VoteReply(3, True, pre=True))
     run_for(lone, 0.125)
     assert lone.told(RequestVote) == [1, 2]
@@ -124,11 +124,11 @@ def test_a_woken_candidate_asks_again_for_the_votes_that_have_waited():
 def test_only_answers_to_a_new_heartbeat_end_the_doubt_of_a_woken_leader():
     lone = LoneCore().leading()
     lone.wait(0.125)
-    lone.now += 0.625
+    lone.pause(0.625)
     lone.answer(1, 2)
-    assert lone.leads and lone.state.woke_at == lone.now
+    assert lone.leads and lone.state.doubt.time_is_guess
     lone.beats(1, 1)
-    assert lone.state.woke_at is None
+    assert not lone.state.doubt.time_is_guess
 
 
 def bytes_sent(lone, to):

@@ -10,6 +10,7 @@ from shardkv.raftlog.snapshot import EXTRA_SPACE_AFTER_DISK_FULL_S, encode_row_c
 from shardkv.raftlog.storage import UnknownLevel
 from shardkv.raftlog.types import HIGHEST_LEVEL, LogId, Membership, VotingMode
 from shardkv.store import failpoints
+from tests.raftlog.lone_core import pass_time_until
 from tests.raftlog.lone_node import LoneNode, Rows, commands, hash_of
 
 A, B, C = b"a", b"b", b"c"
@@ -212,7 +213,7 @@ async def test_a_snapshot_that_outgrows_its_estimate_is_given_up_and_needs_more_
     assert peer.sent(SnapshotReply)[0].space is SnapshotSpace.IF_STATE_DROPPED
     peer.state.mode = VotingMode.FORMING  # so that it does not campaign meanwhile
     await peer.wait(EXTRA_SPACE_AFTER_DISK_FULL_S + 1)
-    peer.state.now = peer.node.clock()  # not a pause
+    pass_time_until(peer.node.core, peer.node.clock())
     await peer.chunk(0, [A], [A], size_bytes=1000)
     assert peer.rows == [A]
 

@@ -23,6 +23,7 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
+from tests.raftlog.lone_core import pass_time_until
 from tests.support.peers import single_peer_settings, wait_until_leader
 
 
@@ -219,7 +220,7 @@ def test_a_follower_that_was_paused_while_it_gathered_takes_the_next_entries() -
         assert node.rsm.applied.index < node.core.state.delivered
         clock = node.clock
         node.clock = lambda: clock() + 2 * LONG_APPLY_BACKLOG_AGE_S
-        node.core.state.now = node.clock()  # a pause that the core notices would drop them for another reason
+        pass_time_until(node.core, node.clock())
         node.at_once(node.deliver)([envelope for envelope in sent if envelope.to == node.core.state.me])
         assert node.core.state.log.last == leader.core.state.log.last
 

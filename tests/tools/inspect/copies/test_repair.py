@@ -34,6 +34,7 @@ from shardkv.tools.inspect.copies.repair import repair_peer
 from shardkv.tools.inspect.disk.peer_directory import lmdb_page_findings
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
+from tests.raftlog.lone_core import pass_time_until
 from tests.support.systems import LMDB_PAGE_BYTES
 from tests.tools.inspect.helpers import all_records
 from tests.tools.inspect.peer_builder import PeerBuilder, commands, noop
@@ -206,7 +207,8 @@ def test_a_repaired_peer_neither_votes_nor_campaigns_until_it_has_everything_aga
     core = RaftCore(0, RaftConfig(), started(tmp_path / "new"), Random(1), 0.0)
     now = 0.0
     for term in range(6, 20):
-        core.state.now = now = now + 30.0  # not a pause
+        now += 30.0
+        pass_time_until(core, now)
         core.on_time(now)
         core.step(Envelope(1, 0, RequestVote(term, LogId(5, 50))), now)
         sent = sent_by(core, now)
