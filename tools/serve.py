@@ -11,7 +11,7 @@ The peer writes its events to standard output, one per line. With `--json` they 
     trouble     text: something is wrong, but the peer keeps running
     error       text, exit: why the peer ends, and with which exit code. Also one line on standard error
     removed     text: its group has removed the peer, which now ends normally
-    stopped     nothing else: the peer ended normally
+    stopped     boot, as in `recovered`, unless no disk was opened: the peer ended normally
 
 After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal, or while it is still loading, it
 ends at once. SIGHUP ends only a peer that has a terminal. Output that nobody reads never blocks the peer

@@ -95,7 +95,7 @@ async def host_replica(
     if replica.damage:
         replica.trouble(replica.damage)
     elif not replica.shrink.is_set():
-        replica.on_event({"event": "stopped"})
+        replica.on_event({"event": "stopped", "boot": replica.boot})
 
 
 class _Host:
