@@ -6,7 +6,8 @@ SHARDKV := .venv/bin/shardkv
 
 # Debian packages that only the tests marked `system` use.
 SYSTEM_PACKAGES := btrfs-progs chromium etcd-client etcd-server fuse3 gcc golang-etcd-server-dev golang-go iproute2 jq mount \
-	openssl patch prometheus python3-dev python3-venv redis-server redis-tools strace systemd uwsgi-plugin-python3 wrk xfsprogs
+	openssl patch prometheus python3-dev python3-venv redis-server redis-tools strace systemd systemd-journal-remote \
+	uwsgi-plugin-python3 wrk xfsprogs
 
 # Python packages that only some tests use.
 OTHER_TOOLS := debugpy pyfakefs time-machine

@@ -170,14 +170,15 @@ def test_the_life_of_a_controller_as_e416081_wrote_it(tmp_path: Path) -> None:
 def test_their_other_examples_are_still_those_of_the_docs(release: str) -> None:
     """Then the tests of the docs run them. Before you change such an example, give its old copy a test here. Only
     `list_log.py` may change: it reads the bytes on disk, which no release offers. The old Kubernetes example runs in
-    tests/tools/cluster/test_kubernetes.py."""
+    tests/tools/cluster/test_kubernetes.py, and the later one has only gained `--json`."""
     for path, text in release_files(release).items():
         if (release, path) == ("e416081", LIFE):
             continue
         if "/kubernetes/" in path and release in ("d33f166", "5b3992d"):
             assert text == release_files("5b3992d")[path], path
         elif path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
-            assert (PACKAGE_IMPORT_ROOT / path).read_text(encoding="utf-8") == text, path
+            expected = text.replace("command: [shardkv, serve]", "command: [shardkv, serve, --json]")
+            assert (PACKAGE_IMPORT_ROOT / path).read_text(encoding="utf-8") == expected, path
 
 
 @pytest.mark.parametrize("release", LATER[1:])

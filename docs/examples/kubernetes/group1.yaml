@@ -32,7 +32,7 @@ spec:
       containers:
         - name: peer
           image: shardkv
-          command: [shardkv, serve]
+          command: [shardkv, serve, --json]
           envFrom:
             - configMapRef: {name: shardkv}
           env:
