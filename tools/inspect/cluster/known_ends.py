@@ -23,10 +23,11 @@ class KnownProcessExit:
     """The end of one of a peer's processes, at the wall time `time_ms`.
 
     `how` is "error" if the peer logged one, "kill" if a test killed it as a fault, and "teardown" if it still ran when
-    its test ended. `text` is the error, or else the timeline's words for the event.
+    its test ended. It is "stop" if the peer logged a clean stop. `text` is the error, or else the timeline's words for
+    the event.
     """
 
-    how: Literal["error", "kill", "teardown"]
+    how: Literal["error", "kill", "teardown", "stop"]
     time_ms: int
     text: str
     is_exact: bool = True
@@ -35,13 +36,20 @@ class KnownProcessExit:
     """When the process was launched, if that is known. A run that started earlier belongs to another process."""
     had_started: bool = True
     """Whether the process is known to have read its disk."""
+    boot: int = 0
+    """Of a stop: the number of the start that it ends."""
 
 
 def known_process_exits(place: Path, events: EventLogSummary | None) -> list[KnownProcessExit]:
-    """Return the recorded ends of the processes of the peer at `place`: the fatal errors in its event log summary
-    `events`, and the ends that a failed test has recorded."""
+    """Return the recorded ends of the processes of the peer at `place`: the fatal errors and the stops in its event
+    log summary `events`, and the ends that a failed test has recorded."""
     deaths = events.deaths if events else ()
     logged = [KnownProcessExit("error", one.time_ms, one.why, one.is_exact, one.launched_ms, one.ran) for one in deaths]
+    logged += (
+        KnownProcessExit("stop", run.time_ms, "stops cleanly: logs/ records that, but this disk does not", boot=boot)
+        for boot, run in (events.runs if events else {}).items()
+        if run.has_stopped
+    )
     return [*logged, *_exits_recorded_by_test(canonical_peer_path(place))]
 
 

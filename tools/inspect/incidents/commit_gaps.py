@@ -194,7 +194,8 @@ def _when_leader_stopped_leading(term: TermRecord, number: int) -> _OutageStart:
     if last.name == "follow" or last.term > number:
         why = ": it heard no majority" if term.lines[-2].name == NO_MAJORITY_HEARD_LINE else ""
         return _OutageStart(last.time_ms, f"{who} stepped down at {format_time(last.time_ms)}{why}")
-    if term.run.is_up:
+    # A copy of a running peer lacks the later elections too, so the group may have gone on after that stop.
+    if term.run.is_up or term.run.is_stop_only_logged:
         return _OutageStart(inf)
     if term.run.has_stopped:
         words = "was stopped at"

@@ -9,6 +9,9 @@ from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX, StartFacts, par
 from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 
+AFTER_A_CRASH = "after a crash, "
+"""The beginning of `Start.text` if the journal has no stop before that start."""
+
 
 @dataclass(frozen=True)
 class Start:
@@ -58,7 +61,7 @@ def _describe_recovery(facts: StartFacts, number: int) -> str:
     """Describe what the start with this number has recovered."""
     text = ""
     if not facts.clean:
-        text = "after a crash, "
+        text = AFTER_A_CRASH
     elif number > 1:  # the first start counts as clean, but follows no stop
         text = "after a clean stop, "
     if facts.snapshot is None:

@@ -18,7 +18,7 @@ from shardkv.raftlog.journal_lines import (
     SNAPSHOT_REPLACED_ENTRIES_LINE,
 )
 from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
-from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
+from shardkv.tools.inspect.messages.peer_starts import AFTER_A_CRASH, starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_time
 from shardkv.tools.inspect.timeline.clock_offsets import describe_offset_lines
 from shardkv.tools.inspect.timeline.event import Event
@@ -52,9 +52,14 @@ _TEXT_BY_JOURNAL_LINE = {
 
 def journal_events(gid: int, runs: Iterable[PeerRun]) -> Iterator[Event]:
     """Yield the events of one disk's runs, in the order of its journal."""
+    follows_logged_stop = False
     for run in runs:
-        yield from _events_of_run(gid, run.disk, [line._asdict() for line in run.lines])
-        if run.ending not in ("running", "stop"):
+        for event in _events_of_run(gid, run.disk, [line._asdict() for line in run.lines]):
+            # The peer took the missing stop for a crash.
+            is_mistaken = follows_logged_stop and event.kind == "start"
+            yield replace(event, text=event.text.replace(AFTER_A_CRASH, "", 1)) if is_mistaken else event
+        follows_logged_stop = run.is_stop_only_logged
+        if run.known_end or run.ending == "unknown":
             yield _run_end_event(gid, run)
 
 

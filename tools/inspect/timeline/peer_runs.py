@@ -81,7 +81,8 @@ class PeerRun:
     restart_ms: float
     """The time of the next start on the same disk."""
     ending: Literal["running", "stop", "unknown", "error", "kill", "teardown"]
-    """How the run ended. "error", "kill" and "teardown" come from `known_end`."""
+    """How the run ended. "error", "kill" and "teardown" come from `known_end`, and so does a "stop" that the journal
+    lacks."""
     alive_ms: int
     """The time of the run's last sign of life. Other disks count only if the run has no recorded stop and is not
     running."""
@@ -110,6 +111,11 @@ class PeerRun:
     def has_stopped(self) -> bool:
         """Whether the run ended on purpose: by a clean stop, or by its test's teardown."""
         return self.ending in ("stop", "teardown") and not self.is_up
+
+    @property
+    def is_stop_only_logged(self) -> bool:
+        """Whether only the event log has the run's stop. The disk may then lack any part of the run's end."""
+        return self.ending == "stop" and self.known_end is not None
 
     @property
     def has_crashed(self) -> bool:
@@ -164,7 +170,7 @@ def find_runs(disks: Sequence[DiskRunEvidence]) -> GroupRuns:
         own.reverse()  # so that, of runs with equal times, the one that was given first is chosen
         own.sort(key=lambda pair: (pair[0].started_ms, pair[0].restart_ms))
         starts_ms = [run.started_ms for run, _ in own]
-        for end in disk.known_ends:
+        for end in (end for end in disk.known_ends if end.how != "stop"):
             if (found := _find_run_ended_by_exit(end, starts_ms)) is None:
                 survived = False
             else:
@@ -175,7 +181,7 @@ def find_runs(disks: Sequence[DiskRunEvidence]) -> GroupRuns:
                     continue
             if end.how == "error":
                 stray_errors.append(StrayError(disk, end, survived))
-    return GroupRuns(by_disk, stray_errors)
+    return GroupRuns({disk: list(_with_logged_stops(disk, by_disk[disk])) for disk in disks}, stray_errors)
 
 
 def _split_at_starts(disk: DiskRunEvidence) -> Iterator[PeerRun]:
@@ -203,6 +209,18 @@ def _find_run_ended_by_exit(end: KnownProcessExit, starts_ms: Sequence[int]) -> 
     # A peer can be killed and started again within one simulated millisecond. The kill is then of the earlier run.
     at = (bisect_left if end.how == "kill" else bisect_right)(starts_ms, end.time_ms) - 1
     return at if at >= 0 and starts_ms[at] >= end.launched_ms else None
+
+
+def _with_logged_stops(disk: DiskRunEvidence, runs: Iterable[PeerRun]) -> Iterator[PeerRun]:
+    """Yield the `runs` of `disk`. One whose end is unknown gets the stop that was logged for its start, if any."""
+    stops = {end.boot: end for end in disk.known_ends if end.how == "stop"}
+    for run in runs:
+        stop = stops.get(run.lines[0].boot)
+        # A stop from before the run began was on an earlier disk.
+        if stop and run.ending == "unknown" and run.started_ms <= stop.time_ms:
+            yield _run_with_known_exit(run, stop)
+        else:
+            yield run
 
 
 def _ran_on_after_error(run: PeerRun, end: KnownProcessExit) -> bool:
