@@ -314,8 +314,12 @@ def _completeness_lines(found: RunList) -> Iterator[str]:
     for gid, ms in found.complete_after.items():
         beginning = "the restore from a backup" if gid in found.restored else "the group began"
         since = f"only after {format_time(ms)}" if ms else f"since {beginning}"
-        since += ", up to the end of the disks that were read" if found.limits else ""
-        extent = "NOT complete: not all its entries were read" if ms is None else f"complete {since}"
+        if ms is None:
+            extent = "NOT complete: not all its entries were read"
+        elif gid in found.maybe_old:
+            extent = f"what the disks have {since}, and may lack the latest writes"
+        else:
+            extent = f"complete {since}" + (", up to the end of the disks that were read" if found.limits else "")
         yield f"-- group {gid}: the list is {extent}"
     yield from (escape_unprintable(f"-- not known: {limit}") for limit in found.limits)
 

@@ -18,10 +18,11 @@ from shardkv.config import NO_OWNER_GID, shard_of
 from shardkv.places import parse_peer_name
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import EXIT_UNREACHABLE
+from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks, classify_disks
 from shardkv.tools.inspect.checks.old_disks import OldDiskWrites, WriteOnlyOnOldDisk, compare_old_disk
-from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_start_findings
+from shardkv.tools.inspect.checks.peer_check import event_log_findings, stale_disk_start_findings, with_hot_copy_note
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import (
@@ -46,7 +47,7 @@ from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
 
 DoubtKind = Literal[
-    "unread", "minority", "no-group", "other-groups", "fork", "old", "loss", "diverged", "behind", "aside"
+    "unread", "minority", "no-group", "other-groups", "fork", "old", "maybe-old", "loss", "diverged", "behind", "aside"
 ]
 """
 unread        a directory is missing, or cannot be read
@@ -55,6 +56,7 @@ no-group      no peer of a group is at hand
 other-groups  the controllers at hand may not know all groups
 fork          the disks hold two histories of a group
 old           a group's disks are old copies, and none at hand has what they lack
+maybe-old     a group's disks may be copies of running peers. That is no proof, so it changes nothing but the warnings
 loss          a group went back in time, or has forked, and has gone on since or has a disk that shows it
 diverged      equal entries have led to different states
 behind        the one peer that was asked lacks committed entries
@@ -405,9 +407,26 @@ def mismatch_doubts(
         old = [finding for finding in missed if finding.place == group.place and gid not in explained]
         old += _stale_majority_findings(group, compared, events)
         yield from _doubt_from_first_finding("old", group, f"the later writes of group {gid}", old)
+        if not old:
+            yield from maybe_old_doubts(group, events)
         yield from _doubt_from_first_finding("loss", group, f"which writes group {gid} has lost", losses)
         diverged = (finding for finding in of_all if finding.kind == "diverged")
         yield from _doubt_from_first_finding("diverged", group, f"which state of group {gid} is right", diverged)
+
+
+def maybe_old_doubts(group: ReplicaGroup, events: Mapping[Path, EventLogSummary | None]) -> Iterator[Doubt]:
+    """Yield a doubt if voters of `group` lack a stop or a term that their event logs have, as after a restored
+    snapshot, and so many may be old copies that an acknowledged write can be lost."""
+    maybe_old = {name for note in with_hot_copy_note(group, events, ()) for name in note.suspects}
+    findings = (finding for disk in group.disks for finding in event_log_findings(disk, events[disk.place]))
+    old = {name for finding in findings if finding.kind == "rolled-back" for name in finding.suspects}
+    voters = {log.label for log in group.logs if not group.is_non_voter(log.shape.peer)}
+    suspects = voters & (maybe_old | old)
+    # A group of two tolerates no failure, but each of its peers has every acknowledged write.
+    harmless = 1 if group.size == 2 else group.fault_tolerance
+    if voters & maybe_old and len(suspects) > harmless:
+        why = f"{join_words(sorted(suspects))} may have gone back in time, because logs/ goes further than the disks"
+        yield Doubt("maybe-old", group.gid, f"the later writes of group {group.gid}: {why}")
 
 
 def _stale_majority_findings(

@@ -123,7 +123,7 @@ def _key_history_in_cluster(
     if not shard_gids:
         return answer
     answer.limits += _annotate_recoveries(disks.configurations, answer.operations, shard)
-    lacks_past = bool(answer.limits)
+    lacks_past = bool({*answer.limits} - {doubt.text for doubt in doubts if doubt.kind == "maybe-old"})
     _add_doubts_to_limits(
         answer, disks.old_disk_doubts(lambda write: query.key in write.keys, lacks_past=lacks_past, shard=shard)
     )
@@ -133,7 +133,9 @@ def _key_history_in_cluster(
     if errors or disks.errors or answer.damaged or _may_be_in_a_mass_write(answer.operations, histories):
         answer.writes = write_runs_on_disks(disks, query.shards, key=query.key, progress=sub_progress(progress, 1, 2))
         # The list calls such a group incomplete anyway. Its other limits must stay, because they qualify "complete".
-        named = {doubt.text for doubt in doubts if doubt.kind in ("fork", "old")}.intersection(answer.limits)
+        named = {doubt.text for doubt in doubts if doubt.kind in ("fork", "old", "maybe-old")}.intersection(
+            answer.limits
+        )
         answer.writes.limits = [limit for limit in answer.writes.limits if limit not in named]
     else:
         answer.writes = RunList()

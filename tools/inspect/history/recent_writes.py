@@ -65,7 +65,8 @@ def list_recent_writes(
     listing.limits += [doubt.text for doubt in disks.unread_folder_doubts()]
     # A group has None if there is no time after which all its writes are known.
     some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
-    some_group_was_read |= any(disks.faults(gid) for gid in disks.gids if gid)  # which has withdrawn that time
+    faults = (doubt for gid in disks.gids if gid for doubt in disks.faults(gid))
+    some_group_was_read |= any(doubt.kind != "maybe-old" for doubt in faults)  # which has withdrawn that time
     if not (listing.runs or listing.damaged or some_group_was_read):  # an empty list would say that nobody wrote
         fail("; ".join(listing.limits) or f"{path}: no log can be read", EXIT_UNREACHABLE)
     return listing
@@ -131,6 +132,8 @@ def _mark_incomplete(listing: RunList, doubt: Doubt, known: Sequence[Configurati
     if doubt.kind in ("fork", "old") and doubt.gid:  # of a fork, each index was read on only one side
         listing.complete_after[doubt.gid] = None
         unknown_until_ms = inf
+    elif doubt.kind == "maybe-old" and doubt.gid:
+        listing.maybe_old.add(doubt.gid)
     elif doubt.kind == "other-groups":
         unknown_until_ms = inf
     elif doubt.kind == "no-group" and doubt.gid:

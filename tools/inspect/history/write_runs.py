@@ -162,7 +162,8 @@ class RunList:
     `complete_after` has for each group the time, in ms since 1970, after which none of its writes is missing: 0 if none
     is missing at all, and None if there is no such time. `limits` say what else is not known, and `damaged` that
     corrupt data is among the reasons. `committed` has each group's last index that is certainly committed, and
-    `last_read` the last one that was read. `restored` are the groups whose past begins with a restore.
+    `last_read` the last one that was read. `restored` are the groups whose past begins with a restore, and
+    `maybe_old` those whose disks may be old copies.
     """
 
     runs: list[WriteRun] = field(default_factory=list)
@@ -172,6 +173,7 @@ class RunList:
     committed: dict[int, int] = field(default_factory=dict)
     last_read: dict[int, int] = field(default_factory=dict)
     restored: set[int] = field(default_factory=set)
+    maybe_old: set[int] = field(default_factory=set)
 
     def commit_limits(self, runs: Iterable[WriteRun]) -> list[str]:
         """Return a warning for each group in which `runs` have writes that are not known to be committed."""

@@ -28,7 +28,7 @@ from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.common.recovery_text import may_include_shard, parse_shard_origin
 from shardkv.tools.common.words import join_words, pluralize
-from shardkv.tools.inspect.checks.doubts import mismatch_doubts
+from shardkv.tools.inspect.checks.doubts import Doubt, mismatch_doubts
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.checks.replica_check import have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -111,6 +111,12 @@ def lost_writes(paths: Iterable[Path], progress: ProgressCallback = lambda done,
 
     Raises `Failure` if nothing can be read, or without temporary space.
     """
+    return search_lost_writes(paths, progress)[0]
+
+
+def search_lost_writes(paths: Iterable[Path], progress: ProgressCallback) -> tuple[LostWrites, bool]:
+    """Return the result of `lost_writes`, and whether it has any limit besides the unproven one that a group's disks
+    may be old copies."""
     try:
         return _LostWriteSearch(discover_peers(paths)).run(progress)
     except sqlite3.OperationalError as error:
@@ -252,21 +258,22 @@ class _LostWriteSearch:
         for gid in sorted(self.retired):
             self.limits += _retired_group_caveats(self.members.groups.get(gid, ReplicaGroup(gid, ())))
 
-    def _rollback_caveats(self, shown: Collection[int]) -> Iterator[str]:
-        """Yield a warning for each group that may have lost writes which are on none of the disks that were read.
+    def _rollback_doubts(self, shown: Collection[int]) -> Iterator[Doubt]:
+        """Yield a doubt for each group that may have lost writes which are on none of the disks that were read.
 
         `shown` are the groups for which lost writes are already listed.
         """
         named_groups: set[int | None] = {0}  # controllers store no keys
         # Listed writes already account for a mismatch between a group's disks.
-        for doubt in mismatch_doubts(self.members, self.event_logs, explained=shown):
+        doubts = mismatch_doubts(self.members, self.event_logs, explained=shown)
+        for doubt in sorted(doubts, key=lambda doubt: doubt.kind == "maybe-old"):  # a proof comes first
             # Peers that have diverged have the same entries and only different states, so no write is lost.
             if doubt.gid not in named_groups and doubt.kind != "diverged":
                 named_groups.add(doubt.gid)
-                yield f"{doubt.text}. Give its newer directories, if you have them"
+                yield doubt
 
-    def run(self, progress: ProgressCallback) -> LostWrites:
-        """Read the disks, and compare them shard by shard."""
+    def run(self, progress: ProgressCallback) -> tuple[LostWrites, bool]:
+        """Read the disks, and compare them shard by shard. Return what `search_lost_writes` returns."""
         self._fill_database(progress)
         lost = _LostWriteCollection(self, "lost")
         kept = _LostWriteCollection(self, "kept")
@@ -278,13 +285,12 @@ class _LostWriteSearch:
             self.limits.append(
                 f"no group at hand serves {format_noun_with_numbers('shard', unserved)}, so nothing there was compared"
             )
-        self.limits += [
-            *lost.doubts(),
-            *self._unreplayed_caveats(),
-            *self._rollback_caveats({write.gid for write in lost}),
-        ]
+        self.limits += [*lost.doubts(), *self._unreplayed_caveats()]
+        rollbacks = list(self._rollback_doubts({write.gid for write in lost}))
+        has_gaps = bool(self.limits) or any(doubt.kind != "maybe-old" for doubt in rollbacks)
+        self.limits += (f"{doubt.text}. Give its newer directories, if you have them" for doubt in rollbacks)
         # Several shards of one disk can give the same limit.
-        return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
+        return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits))), has_gaps
 
     def _fill_database(self, progress: ProgressCallback) -> None:
         """Read a summary of each disk to find the shards that may have lost writes, and replay those shards into the

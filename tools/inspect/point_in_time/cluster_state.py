@@ -153,7 +153,8 @@ class _ClusterQuery:
         self._controllers = self._read_controllers(query.at_ms)
         counts = [self._controllers.shard_count, *(disk.shard_count for disk in self._disks.values()), query.shards]
         if not any(counts):
-            fail("no directory says how many shards the cluster has: add that of a controller", EXIT_UNREACHABLE)
+            unknown = "no directory says how many shards the cluster has: add that of a controller"
+            fail(self._why_no_configuration() or unknown, EXIT_UNREACHABLE)
         self._query = replace(query, shards=next(filter(None, counts)))
         gids = sorted({disk.gid for disk in self._disks.values()} - {0})
         self._groups = {gid: GroupStateReader(gid, self._disks_of_group(gid), self._query) for gid in gids}
@@ -201,6 +202,12 @@ class _ClusterQuery:
             except Unreadable as error:
                 self._unread.append(error.message)
         return ControllerStateAtTime()
+
+    def _why_no_configuration(self) -> str:
+        """Return an explanation if controllers were read and have no configuration, and otherwise ""."""
+        if self._group_0 is None or self._unread or self._controllers.shard_count:
+            return ""
+        return "the controllers' disks have no configuration yet: if the cluster is new, ask again when it has formed"
 
     def read(self, file: IO[bytes]) -> ClusterAt:
         """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is
@@ -267,7 +274,7 @@ class _ClusterQuery:
         for doubt in self._available.faults(group.gid):
             # A group that has gone on after a loss has really had this state. So has one with a later commit.
             is_its_state = doubt.kind == "loss" or (doubt.kind == "old" and group.found.passed and has_its_shards)
-            if is_its_state:
+            if is_its_state or doubt.kind == "maybe-old":  # a limit would change the exit code
                 cluster.notes.append(doubt.sentence)
             else:
                 cluster.limits.append(doubt.text)
@@ -323,7 +330,8 @@ class _ClusterQuery:
             reasons += group.problems
         # The given groups have answered, and none has the shards.
         if not reasons:
-            reasons.append("none of these disks has a copy: give the directories of all groups")
+            no_copy = "none of these disks has a copy: give the directories of all groups"
+            reasons.append(self._why_no_configuration() or no_copy)
         reasons += self._unread
         # If a later time can save all shards, do not advise giving some up.
         if self._is_for_backup and not later_times:

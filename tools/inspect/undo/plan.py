@@ -343,12 +343,14 @@ class UndoPlan:
 
     def _refuse_if_useless(self) -> None:
         why = "; ".join([*self.gaps, *self.limits])
+        unproven = {doubt.text for doubt in self._doubts if doubt.kind == "maybe-old"}
         for name in self._request.names:
-            if name not in self._writes.seen and why:
+            if name not in self._writes.seen and (self.gaps or {*self.limits} - unproven):
                 fail(f"these disks do not show the run {name}: {why}", EXIT_UNREACHABLE)
             if name not in self._writes.seen:
                 with_prefix = " with this prefix" if self._request.prefix else ""
-                fail(f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs", EXIT_USAGE)
+                text = f"there is no run {name}{with_prefix}: `shardkv inspect history DIR` lists the runs"
+                fail(f"{text}; not known: {why}" if why else text, EXIT_USAGE)
         if not self.counts and not self._writes.has_strays:
             fail(self._why_no_write_is_selected(), EXIT_USAGE)
         if self.counts["unproven"] and not self.counts["saved"]:

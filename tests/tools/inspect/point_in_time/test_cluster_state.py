@@ -41,6 +41,7 @@ from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.limits import MAX_SHARD_PAGE_ROWS
 from tests.support.cli import call
 from tests.tools.inspect.helpers import read_in_process
+from tests.tools.inspect.peer_builder import PeerBuilder
 from tests.tools.inspect.point_in_time_sweep import check_seed
 
 pytestmark = pytest.mark.slow
@@ -298,3 +299,14 @@ def test_the_recipe_undoes_a_mass_delete_and_an_overwrite_in_a_running_cluster(u
         assert {row.key: row.value for row in kv.scan(prefix="u/")} == values | {b"u/later": b"stays"}
     assert call("backup", tmp_path / "backup", "--dir", folder, "--at", at).exit_code == 0
     assert disks.cluster_state(tmp_path / "backup").values == disks.cluster_state(folder, at=at).values
+
+
+def test_a_cluster_that_has_not_formed_is_not_said_to_lack_directories(tmp_path: Path) -> None:
+    PeerBuilder(0, gid=1).write(tmp_path)
+    with read_in_process():
+        with pytest.raises(disks.DiskError, match="add that of a controller"):
+            disks.cluster_state(tmp_path)
+        PeerBuilder(0, gid=0).write(tmp_path)
+        with pytest.raises(disks.DiskError, match="have no configuration yet"):
+            disks.cluster_state(tmp_path)
+        assert "have no configuration yet" in call("inspect", "scan", tmp_path, "--at", "end", "--shards", "2").stderr

@@ -1,0 +1,134 @@
+"""What the commands say about disks that lack a stop which `logs/` has, as after a snapshot was put back."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from shardkv import disks
+from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
+from shardkv.raftlog.storage import LOG_TABLES, JournalRecord
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.verdict.run_checks import judge
+from shardkv.wire.protocol import Put
+from tests.support.cli import call
+from tests.support.disks import start_event, write_event_log
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.incident_disks import write_group
+from tests.tools.inspect.peer_builder import NOON_MS, journal_record
+
+pytestmark = pytest.mark.usefixtures("reads_in_process")
+
+DOUBT = "the later writes of group 1: server-1-0 and server-1-1 may have gone back in time"
+START = journal_record(0, "start", 1)
+JOURNALS = [[START, journal_record(1, role, 2, 0)] for role in ("leader", "follow", "follow")]
+
+
+def write_disks(folder: Path, journals: Sequence[Sequence[JournalRecord]] = JOURNALS) -> Path:
+    write_group(folder, [(10, Put(b"key", b"old")), (20, Put(b"key", b"new"))], journals)
+    for peer in folder.glob("server-1-*"):
+        with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
+            txn.put("meta", b"boot", dumps(journals[0][-1].boot))
+    return folder
+
+
+def log_stop(folder: Path, peer: int, ms: int = 50) -> None:
+    write_event_log(folder, f"server-1-{peer}", start_event(1, 1, term=1), {"event": "stopped", "time": NOON_MS + ms})
+
+
+def without_limits(out: str) -> list[object]:
+    rows = map(json.loads, out.splitlines())
+    return [{key: value for key, value in row.items() if key != "limits"} for row in rows]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "words",
+    [
+        "inspect lost DIR",
+        "inspect history DIR",
+        "inspect history DIR key",
+        "inspect history PEER key",
+        "inspect log DIR --stats",
+        "inspect scan DIR --at end",
+        "inspect undo DIR RUN",
+        "inspect undo DIR RUN --prefix other",
+        "backup FILE --from DIR",
+    ],
+)
+def test_each_command_names_the_doubt_of_a_majority_and_changes_nothing_else(tmp_path: Path, words: str) -> None:
+    folder, file = write_disks(tmp_path / "disks"), tmp_path / "backup"
+    name = json.loads(run("history", folder, "--json")[1].splitlines()[0])["run"]
+    names = {"DIR": folder, "PEER": folder / "server-1-2", "RUN": name, "FILE": file}
+
+    def ask(*options: str) -> tuple[int, str, str]:
+        file.unlink(missing_ok=True)
+        found = call(*(names.get(word, word) for word in words.split()), *options)
+        return found.exit_code, found.stdout, found.stderr
+
+    log_stop(folder, 1)
+    code, out, err = ask("--json")
+    assert "later writes" not in out + err
+    log_stop(folder, 0)
+    same_code, doubted, err = ask("--json")
+    assert DOUBT in doubted + err
+    assert (same_code, without_limits(doubted)) == (code, without_limits(out))
+    same_code, out, err = ask()
+    assert same_code == code and f"not known: {DOUBT}" in " ".join((out + err).split())
+    assert "is complete" not in out and ": fine\n" not in out
+
+
+@pytest.mark.medium
+def test_programs_get_the_doubt(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    write_disks(tmp_path)
+    log_stop(tmp_path, 0)
+    log_stop(tmp_path, 1)
+    state = disks.cluster_state(tmp_path)
+    assert not state.limits and any(DOUBT in note for note in state.notes)
+    assert [DOUBT in limit for limit in disks.open(tmp_path).lost_writes().limits] == [True]
+    disks.open(tmp_path).timeline()
+    assert DOUBT in caplog.text
+
+
+def test_a_proven_old_copy_and_a_possible_one_make_a_majority(tmp_path: Path) -> None:
+    write_disks(tmp_path)
+    log_stop(tmp_path, 0)
+    write_event_log(tmp_path, "server-1-1", start_event(1, 1, term=1), start_event(60, 2))
+    assert DOUBT in run("lost", tmp_path)[1]
+
+
+FACTS = {"clean": False, "snapshot": 0, "replayed": 0, "last": 4, "repaired": [], "problem": ""}
+FACTS |= {"configuration_num": None, "unfinished_change": None}
+RESTART = [
+    journal_record(90_000, "start", 2, boot=2),
+    journal_record(90_000, START_FACTS_LINE_PREFIX + json.dumps(FACTS), 2, boot=2),
+    journal_record(90_500, "stop", 2, boot=2),
+]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("later", [[], RESTART], ids=["stopped", "started again"])
+def test_a_logged_stop_is_no_crash_and_begins_no_outage(tmp_path: Path, later: list[JournalRecord]) -> None:
+    def timeline() -> str:
+        return "\n".join(f"{event.kind}: {event.text}" for event in disks.open(tmp_path).timeline(gid=1))
+
+    write_disks(tmp_path, [[*journal, *later] for journal in JOURNALS])
+    assert "crash: " in timeline() and ("after a crash" in timeline()) == bool(later)
+    # The others have elected a successor, of which the snapshot knows nothing.
+    for peer, ms in enumerate((1000, 60_000, 60_000)):
+        log_stop(tmp_path, peer, ms)
+    verdict = judge([tmp_path])
+    assert [peer.crashes for peer in verdict.peers if peer.gid == 1] == [0, 0, 0]
+    assert not verdict.incidents
+    assert "crash" not in timeline() and timeline().count("logs/ records that") == 3
+
+
+def test_the_stop_of_a_later_run_does_not_hide_a_crash(tmp_path: Path) -> None:
+    write_disks(tmp_path)
+    write_event_log(tmp_path, "server-1-0", start_event(1, 1, term=1), start_event(40, 2), {"event": "stopped"})
+    assert [peer.crashes for peer in judge([tmp_path]).peers if peer.gid == 1] == [1, 1, 1]
