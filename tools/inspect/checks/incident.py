@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Literal
 
+from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS
+
 IncidentKind = Literal[
     "fault", "outage", "not-served", "no-space", "mass-delete", "mass-overwrite", "lost-contact", "ended-together"
 ]
@@ -52,6 +54,15 @@ class Incident:
     keys: int | None = None
     undo: str | None = None
     finding: str | None = None
+
+    @property
+    def may_have_begun_earlier(self) -> bool:
+        """Whether `since_ms` would mislead as the beginning. If all peers crash, for example, the proof of an outage
+        begins only when they start again."""
+        if self.kind == "outage" and self.since_ms and self.earliest_ms and not self.doubt:
+            # Every outage may have begun by this much before anybody noticed.
+            return self.since_ms - self.earliest_ms > MAX_LEADER_LOSS_DETECTION_MS
+        return bool(self.doubt)
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,8 @@ def collect_incidents(
     stops = cluster_shutdowns(needed)
     for group in groups:
         if group.voters:
-            found += find_outages(group, periods[group], stops, end_ms, state, clocks)
+            # Outages that cannot be dated look alike.
+            found += dict.fromkeys(find_outages(group, periods[group], stops, end_ms, state, clocks))
             found += _disk_full_incidents(group)
             found += _isolated_leader_incidents(group, findings)
     found += correlated_crashes(groups)

@@ -217,17 +217,24 @@ def _past_outage(
     one with only an upper bound, if the voters crashed while no peer was left to record it."""
     down = _ended_runs_in_outage(group, gap, since_ms or gap.last_seen_ms, until_ms)
     began_ms = _crashes_began_ms(group, gap, down)
+    # Without an election, the end is the last sign of life of any group, which may be an entry.
+    clocks = group.clocks if gap.end else clocks
+    if (start_ms := since_ms or began_ms) is None:
+        return
+    pause = gap.onset.cause if since_ms == gap.onset.time_ms else ""
+    if clocks.is_ambiguous(start_ms):
+        yield _undated_outage(group, gap, pause)
+        return
     earliest_ms, latest_ms = known_time_or_none(gap.earliest_ms), known_time_or_none(gap.latest_ms)
-    _, evidence, doubt, pause = gap.onset
+    _, evidence, doubt, _ = gap.onset
     ending, end = "", gap.end
     if until_ms < gap.until_ms:
         ending, end = ", until the cluster was stopped", "the whole cluster was stopped"
     elif not gap.end:
         ending, end = ", with no recovery recorded", "no later election is recorded"
-    cause = _describe_cause(group, pause if since_ms == gap.onset.time_ms else "", down)
-    # Without an election, the end is the last sign of life of any group, which may be an entry.
-    clocks = group.clocks if gap.end else clocks
-    if error_ms := clocks.error_ms(since_ms or began_ms or until_ms, until_ms, may_be_group_time=not gap.end):
+    cause = _describe_cause(group, pause, down)
+    error_ms = clocks.error_ms(start_ms, until_ms, may_be_group_time=not gap.end)
+    if clocks.error_ms(start_ms, until_ms, may_be_group_time=not gap.end, counts_delays=False):
         cause += f"; a clock was set or is off, so the length may be wrong by about {format_duration(error_ms)}"
     longest_ms = (until_ms if ending else latest_ms or until_ms) - (began_ms or 0) + error_ms
     if since_ms and until_ms - error_ms - since_ms < MIN_OUTAGE_MS:
@@ -241,13 +248,11 @@ def _past_outage(
         if began_ms and not ending and since_ms - began_ms >= max(MIN_OUTAGE_MS, (until_ms - since_ms) / 4):
             earliest_ms, most = began_ms, format_duration(longest_ms)
             lasted = f"down for up to {most}" if doubt else f"{lasted}, and up to {most}"
-    elif began_ms:
+    else:
         lasted = f"down for up to {format_duration(longest_ms)}"
         earliest_ms, latest_ms = began_ms, latest_ms or until_ms + MIN_OUTAGE_MS
         evidence = f"its leader's last sign of life is at {format_time(int(gap.last_seen_ms))}"
         doubt = "A crash writes nothing, so the group may have run for most of that time, with nothing to write."
-    else:
-        return
     is_explained = bool(down) and all(run.ending != "unknown" for run in down)
     advice = "It is over." if is_explained else "It is over. The peers' logs may say why they failed."
     yield Incident(
@@ -265,6 +270,22 @@ def _past_outage(
         doubt=doubt,
         evidence=(evidence, end),
         cause=cause,
+    )
+
+
+def _undated_outage(group: GroupJournals, gap: CommitGap, pause: str) -> Incident:
+    """Describe a gap that began at a time which a clock has shown twice. Its length, and the peers that were down, would
+    come from comparing such times. A `pause` that began it is known without them."""
+    undated = "a clock was set back, so the journals cannot date this outage"
+    return Incident(
+        "outage",
+        f"{_group_was_phrase(group)} perhaps down{'' if gap.end else ', with no recovery recorded'}",
+        "The journals seem to have a gap, but their times cannot be put in order.",
+        (group.gid,),
+        ongoing=not gap.end,
+        advice="It is over." if gap.end else _ONGOING_OUTAGE_ADVICE,
+        doubt="The error of the clocks may account for all of it.",
+        cause=f"{pause}; {undated}" if pause else f"not known: {undated} or give its cause",
     )
 
 
@@ -286,6 +307,9 @@ def _ongoing_outage(
     if since_ms < restart_ms:
         since_ms = restart_ms
         evidence = f"it has had no leader since the cluster was started at {format_time(int(restart_ms))}"
+    if is_undated := group.clocks.is_ambiguous(since_ms):
+        since_ms = inf
+        sentences.append("A clock was set back, so the journals cannot say since when.")
     # In a crash loop, an earlier run of a peer may have begun the outage.
     earlier = [] if since_ms == inf else _ended_runs_in_outage(group, gap, since_ms, inf)
     # An orderly restart during the outage is an attempt to end it, and not its cause.
@@ -301,7 +325,7 @@ def _ongoing_outage(
         (group.gid,),
         _disk_names(down),
         since_ms=known_time_or_none(since_ms),
-        earliest_ms=known_time_or_none(min(max(gap.earliest_ms, served_ms), since_ms)),
+        earliest_ms=None if is_undated else known_time_or_none(min(max(gap.earliest_ms, served_ms), since_ms)),
         ongoing=True,
         evidence=(evidence,) if since_ms < inf else (),
         cause=_describe_cause(group, gap.onset.cause if since_ms == gap.onset.time_ms else "", down, earlier),

@@ -72,7 +72,7 @@ class CardBuilder:
         since_ms, until_ms = (one.since_ms, one.until_ms) if one.since_ms else self._date_from_entries(one)
         when, label = "no disk says when", _LABEL_BY_INCIDENT_KIND[one.kind]
         if since_ms:
-            when = _format_hh_mm_ss(since_ms)
+            when = _format_hh_mm_ss(since_ms) + " or earlier" * (one.kind == "outage" and one.may_have_begun_earlier)
         elif one.earliest_ms:
             when = f"after {_format_hh_mm_ss(one.earliest_ms)}"
         else:
@@ -246,5 +246,7 @@ def _time_fields(one: Incident) -> Iterator[tuple[str, str]]:
     if one.since_ms:
         end = f" to {time_of_day(one.until_ms)}" if one.until_ms and one.until_ms > one.since_ms else ""
         yield "Time, UTC", format_time(one.since_ms) + end
+        if one.kind == "outage" and one.earliest_ms and one.may_have_begun_earlier:
+            yield "Earliest start", format_time(one.earliest_ms)
     elif one.earliest_ms:
         yield "Time, UTC", f"after {format_time(one.earliest_ms)}"

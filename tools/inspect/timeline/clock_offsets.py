@@ -24,6 +24,9 @@ from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journa
 
 CLOCK_OFFSET_TOLERANCE_MS = CLOCK_JUMP_THRESHOLD_MS
 """The offset up to which the two clocks count as agreeing."""
+MAX_HEARTBEAT_DELAY_MS = 3000
+"""How far a follower's knowledge of the group's time may lag without any wrong clock. On a busy link, a heartbeat waits
+for about a second behind the entries that are in flight."""
 
 
 def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) -> list[str]:
@@ -31,11 +34,14 @@ def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) 
     at `time_ms`. Disks that cannot be read are left out: the command that asks reports them."""
     disks: Counter[int] = Counter()
     recorded: dict[tuple[int, bool], list[int]] = defaultdict(list)
+    proven: set[tuple[int, bool]] = set()
     for disk in ask_each_or_empty("clock", discover_peers(paths).places).values():
         if disk and gid in (None, disk["gid"]):
             disks[disk["gid"]] += 1
+            spans = list(_spans_at(disk["journal"], disk["stored"], time_ms))
+            proven.update((disk["gid"], span.offset_ms > 0) for span in spans if not span.may_be_delay)
             # In order of size, so that the largest offset in each direction stays.
-            offsets = sorted(_offsets_at(disk["journal"], disk["stored"], time_ms), key=abs)
+            offsets = sorted((span.offset_ms for span in spans), key=abs)
             for is_ahead, size_ms in {offset_ms > 0: abs(offset_ms) for offset_ms in offsets}.items():
                 recorded[disk["gid"], is_ahead].append(size_ms)
 
@@ -43,7 +49,9 @@ def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) 
     for is_ahead, dated in ((False, "early"), (True, "late")):
         # If fewer than half of a group's disks have an offset, it is their own wall clocks that were wrong.
         sizes = {
-            one: median_high(recorded[one, is_ahead]) for one in disks if 2 * len(recorded[one, is_ahead]) >= disks[one]
+            one: median_high(recorded[one, is_ahead])
+            for one in disks
+            if (one, is_ahead) in proven and 2 * len(recorded[one, is_ahead]) >= disks[one]
         }
         if sizes:
             warnings.append(
@@ -54,21 +62,22 @@ def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) 
     return warnings
 
 
-def _offsets_at(journal: Sequence[Row], stored: Sequence[int] | None, time_ms: int) -> Iterator[int]:
-    """Yield the offset of each span in which either clock showed `time_ms`, unless it is within the tolerance. `stored`
+def _spans_at(journal: Sequence[Row], stored: Sequence[int] | None, time_ms: int) -> Iterator[_Span]:
+    """Yield each span in which either clock showed `time_ms`, unless its offset is within the tolerance. `stored`
     are the group's time and the wall time that the peer has stored last."""
     lines = [(line["name"], line["time_ms"]) for line in journal]
     if stored:  # it is all that a release before 1.2.0 has recorded
         has_stopped = bool(lines) and lines[-1][0] == "stop"
         lines.insert(len(lines) - has_stopped, (CLOCK_OFFSET_LINE.format(*stored), stored[1]))
-    for number, (offset_ms, group, wall) in enumerate(_spans_from_last(lines)):
+    for number, span in enumerate(_spans_from_last(lines)):
+        offset_ms, group, wall, _ = span
         # A group's time that is still behind has to pass through all that the wall clock has skipped. That is where
         # "10m ago" lies just after a step of an hour.
         group_until_ms = group[1] if number else max(group[1], wall[1])
         shown = (group[0], group_until_ms), wall
         # A line is written a little after the clock was set.
         if offset_ms and any(since - CLOCK_OFFSET_TOLERANCE_MS <= time_ms <= until for since, until in shown):
-            yield offset_ms
+            yield span
 
 
 class _Span(NamedTuple):
@@ -77,6 +86,24 @@ class _Span(NamedTuple):
     offset_ms: int
     group: tuple[int, float]
     wall: tuple[int, float]
+    may_be_delay: bool
+
+
+def _possible_delays(names: Iterable[str]) -> set[int]:
+    """Return the positions, among the `names` of a journal's lines, of the offsets that late heartbeats can explain."""
+    positions = set()
+    is_leader = is_behind = False
+    for number, name in enumerate(names):
+        if name in ("start", "follow", "leader"):
+            is_leader = name == "leader"
+            is_behind &= name != "start"
+        elif times := parse_numbers_in_journal_line(name, CLOCK_OFFSET_LINE):
+            lag_ms = times[1] - times[0]
+            # A leader has the group's time at first hand. A larger offset that is being made up for is no delay either.
+            is_behind = lag_ms > (CLOCK_OFFSET_TOLERANCE_MS if is_leader or is_behind else MAX_HEARTBEAT_DELAY_MS)
+            if lag_ms > CLOCK_OFFSET_TOLERANCE_MS and not is_behind:
+                positions.add(number)
+    return positions
 
 
 def _spans_from_last(lines: Sequence[tuple[str, int]]) -> Iterator[_Span]:
@@ -84,7 +111,8 @@ def _spans_from_last(lines: Sequence[tuple[str, int]]) -> Iterator[_Span]:
     end_group_ms: int | None = None
     end_wall_ms = inf
     last_line_ms = 0
-    for name, line_ms in reversed(lines):
+    delays = _possible_delays(name for name, _ in lines)
+    for number, (name, line_ms) in reversed(list(enumerate(lines))):
         times = (line_ms, line_ms) if name == "start" else parse_numbers_in_journal_line(name, CLOCK_OFFSET_LINE)
         if times:
             group_ms, wall_ms = times
@@ -100,7 +128,9 @@ def _spans_from_last(lines: Sequence[tuple[str, int]]) -> Iterator[_Span]:
             # No slewing explains more, so the wall clock was set. It has not shown the values that it skipped.
             elif abs(wall_ran_ms - group_ran_ms) > MAX_SLEW_RATE * group_ran_ms + CLOCK_OFFSET_TOLERANCE_MS:
                 wall_ran_ms = group_ran_ms
-            yield _Span(offset_ms, (group_ms, group_ms + group_ran_ms), (wall_ms, wall_ms + wall_ran_ms))
+            yield _Span(
+                offset_ms, (group_ms, group_ms + group_ran_ms), (wall_ms, wall_ms + wall_ran_ms), number in delays
+            )
             end_group_ms, end_wall_ms = times
         if name in ("start", "stop"):
             end_group_ms, end_wall_ms = None, line_ms
@@ -125,19 +155,23 @@ class WallClocks:
             if after_ms < before_ms - CLOCK_OFFSET_TOLERANCE_MS
         ]
 
-    def error_ms(self, since_ms: int, until_ms: int, *, may_be_group_time: bool) -> int:
+    def is_ambiguous(self, time_ms: float) -> bool:
+        """Return whether a clock that was set back may have shown `time_ms` twice. Such a reading cannot be put in
+        order with others."""
+        return any(after - CLOCK_OFFSET_TOLERANCE_MS <= time_ms <= before for after, before in self._steps_back)
+
+    def error_ms(self, since_ms: int, until_ms: int, *, may_be_group_time: bool, counts_delays: bool = True) -> int:
         """Return by how much the time between two readings may be wrong, whichever peers took them, or 0 if that is
-        within the tolerance. `may_be_group_time` says that a reading may be the time of an entry."""
+        within the tolerance. `may_be_group_time` says that a reading may be the time of an entry. Without
+        `counts_delays`, offsets that may be mere delays are left out."""
         offsets = [0] if may_be_group_time else []
-        for offset_ms, _, (first_ms, last_ms) in self._spans:
+        spans = (span for span in self._spans if counts_delays or not span.may_be_delay)
+        for offset_ms, _, (first_ms, last_ms), _ in spans:
             if offset_ms:  # its line is written a little after the clock was set
                 first_ms -= CLOCK_OFFSET_TOLERANCE_MS
             if first_ms < since_ms <= last_ms or first_ms < until_ms <= last_ms:
                 offsets.append(offset_ms)
         error_ms = max(offsets, default=0) - min(offsets, default=0)
-        # A clock has shown `since_ms` twice, so the reading of `until_ms` may even be the earlier one.
-        if any(after - CLOCK_OFFSET_TOLERANCE_MS <= since_ms <= before for after, before in self._steps_back):
-            error_ms = max(error_ms, until_ms - since_ms)
         return error_ms if error_ms > CLOCK_OFFSET_TOLERANCE_MS else 0
 
 
@@ -152,11 +186,12 @@ def terms_led_ahead_of_wall_clock(journal: Sequence[Row]) -> set[int]:
 
 def describe_offset_lines(run: Sequence[Row]) -> dict[int, str]:
     """Return the timeline's words for the `CLOCK_OFFSET_LINE` lines of one `run`, by their position in it. The steps by
-    which the group's time makes up for an offset get none, except the last."""
+    which the group's time makes up for an offset get none, except the last. Nor does a possible delay."""
     texts = {}
     before_ms = 0
+    delays = _possible_delays(line["name"] for line in run)
     for number, line in enumerate(run):
-        if times := parse_numbers_in_journal_line(line["name"], CLOCK_OFFSET_LINE):
+        if number not in delays and (times := parse_numbers_in_journal_line(line["name"], CLOCK_OFFSET_LINE)):
             offset_ms = times[0] - times[1] if abs(times[0] - times[1]) > CLOCK_OFFSET_TOLERANCE_MS else 0
             if before_ms and not offset_ms:
                 texts[number] = "the group's time is within a second of its wall clock again"

@@ -153,6 +153,15 @@ def test_an_outage_needs_evidence(tmp_path, name):
     )
 
 
+@pytest.mark.medium
+def test_the_restart_after_a_power_cut_is_not_called_the_beginning_of_the_outage(tmp_path):
+    start = journal_record(20_000, "start", 2, boot=2)
+    journals = [[*LEADS, start, *BACK[1:]], [*FOLLOWS, start, *WINS_AGAIN], [*FOLLOWS, start, *BACK[1:]]]
+    run(write_group(tmp_path, (), journals), "--html", tmp_path / "page.html")
+    page = (tmp_path / "page.html").read_text()
+    assert "22:13:40 or earlier" in page and "Earliest start" in page
+
+
 ALONE = [journal_record(10_000, "pre-candidate", 2), journal_record(12_000, LEADERLESS_LINE, 2)]
 HEALED = [*FOLLOWS, *ALONE, journal_record(15_000, "follow", 2, 0)]
 DESERTED = [*LEADS, journal_record(9500, NO_MAJORITY_HEARD_LINE, 2), journal_record(9500, "follow", 2), *ALONE]

@@ -14,6 +14,7 @@ from shardkv.raftlog.group_clock import STORE_TIME_ALWAYS, StoredTime
 from shardkv.raftlog.journal_lines import CLOCK_OFFSET_LINE
 from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, read_journal, read_start_count, write_group_and_wall_time
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
@@ -317,6 +318,57 @@ def test_a_step_proves_no_outage(tmp_path: Path, name: str) -> None:
         ("perhaps down" in one.title, "a clock was set" in one.cause, bool(one.doubt), one.since_ms) for one in found
     ]
     assert told == [(True, True, True, None)] * doubtful
+
+
+@pytest.mark.parametrize(
+    ("offsets_ms", "is_warned"),
+    [
+        ((0, -1100, -2900), False),
+        ((-1100, -1100, -1100), True),
+        ((-1100, 0, 0), False),
+        ((0, -3100, -3100), True),
+        ((0, 1100, 1100), True),
+    ],
+    ids=["a busy link", "the leader agrees", "only the leader", "more than a delay", "no delay puts it ahead"],
+)
+def test_a_follower_may_hear_the_time_late(tmp_path: Path, offsets_ms: tuple[int, ...], is_warned: bool) -> None:
+    journals = [
+        [*role, offset_line(5000, offset_ms), STOP]
+        for role, offset_ms in zip((LEADS, FOLLOWS, FOLLOWS), offsets_ms, strict=True)
+    ]
+    write_group(tmp_path, (), journals)
+    assert bool(clock_warnings([tmp_path], NOON_MS + 6000)) == is_warned
+    told = {event.peer for event in disks.open(tmp_path).timeline() if "wall clock" in event.text}
+    assert ("server-1-0" in told, "server-1-2" in told) == (bool(offsets_ms[0]), is_warned and offsets_ms[2] != -1100)
+
+
+def outages_in(folder: Path, journals: list[list[JournalRecord]]) -> list[Incident]:
+    return [one for one in judge([write_group(folder, (), journals)]).incidents if one.kind == "outage"]
+
+
+@pytest.mark.parametrize(("offset_ms", "is_blamed"), [(-1500, False), (-3500, True)])
+def test_a_delay_is_no_wrong_clock_in_the_cause_of_an_outage(tmp_path: Path, offset_ms: int, is_blamed: bool) -> None:
+    end = journal_record(31_000, "stop", 3)
+    leader = [*LEADS, journal_record(10_000, "follow", 2), journal_record(30_000, "leader", 3, 0), end]
+    follower = [*FOLLOWS, offset_line(5000, offset_ms), journal_record(30_001, "follow", 3, 0), end]
+    (outage,) = outages_in(tmp_path, [leader, follower])
+    assert ("clock" in outage.cause) == is_blamed
+
+
+def test_an_outage_at_a_time_that_a_clock_showed_twice_gets_no_figure_or_cause(tmp_path: Path) -> None:
+    def journal(first_run: list[JournalRecord], role: str) -> list[JournalRecord]:
+        second_run = [journal_record(200_000, "start", 2, boot=2), journal_record(200_100, role, 3, 0, 2)]
+        set_back = journal_record(300_000 - HOUR_MS, offset_line(300_000 - HOUR_MS, HOUR_MS).name, 3, boot=2)
+        stop = journal_record(310_000 - HOUR_MS, "stop", 3, boot=2)
+        third_run = [journal_record(320_000, "start", 3, boot=3), journal_record(320_100, role, 4, 0, 3)]
+        return [*first_run, *second_run, set_back, stop, *third_run, journal_record(330_000, "stop", 4, boot=3)]
+
+    (outage,) = outages_in(tmp_path, [journal(LEADS, "leader"), journal(FOLLOWS, "follow"), journal(FOLLOWS, "follow")])
+    assert outage.title == "Group 1 was perhaps down"
+    assert outage.cause == "not known: a clock was set back, so the journals cannot date this outage or give its cause"
+    assert not any((outage.since_ms, outage.until_ms, outage.earliest_ms, outage.latest_ms, outage.peers))
+    run(tmp_path, "--html", tmp_path / "page.html")
+    assert outage.cause in (tmp_path / "page.html").read_text()
 
 
 async def test_the_line_comes_after_the_waiting_ones_and_before_the_stop(autojump_clock) -> None:
