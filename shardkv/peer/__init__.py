@@ -49,6 +49,8 @@ These keep in touch with the rest of the cluster:
 These look after the disk:
 
     disk            opens, repairs and watches it
+    small_files     stores the tokens, the addresses and the standing in the background
+    atomic_file     writes a file completely or not at all
     first_format    recognizes what the first release has stored
     cut_entries     saves the entries that a repair cuts from the log
     open_databases  notices that its files were deleted, and copies them

@@ -20,6 +20,7 @@ import trio
 
 from shardkv.peer.members import GroupMembers, ask_peers_for_members
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.small_files import SmallFiles
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.member_rules import is_from_another_group
@@ -27,7 +28,6 @@ from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 from shardkv.raftlog.state import CoreState
-from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.wire.methods import checked_address
 
 ADDRESS_BOOK_FILE = "addresses"
@@ -38,15 +38,17 @@ MEMBER_CHECK_INTERVAL_S = 1.0
 class AddressBook:
     """The addresses that one peer uses."""
 
-    def __init__(self, settings: PeerSettings) -> None:
+    def __init__(self, settings: PeerSettings, files: SmallFiles) -> None:
         self._settings = settings
-        self._file = settings.directory / ADDRESS_BOOK_FILE
+        self._files = files
         self.peers = {peer: address_text(address) for peer, address in settings.peers.items()}
         """The addresses of the group's peers, by number."""
         self.controllers = settings.controllers
         """The controllers' addresses. A controller uses `AddressBookMembershipSync.controllers` instead."""
         with suppress(OSError, CodecError):  # all of it can be learned again
-            self._load(loads_stored(self._file.read_bytes()))
+            stored = files.read(ADDRESS_BOOK_FILE)
+            self._load(loads_stored(stored))
+            files.store(ADDRESS_BOOK_FILE, stored)  # this only syncs it, in case the last process has not
 
     def set_controllers(self, addresses: Sequence[str]) -> None:
         """Store the controllers' new addresses. Ignore an empty list."""
@@ -74,11 +76,8 @@ class AddressBook:
     def _save(self) -> None:
         settings = self._settings
         rows = [[peer, settings.address_of(peer), address] for peer, address in sorted(self.peers.items())]
-        with suppress(OSError):
-            beside = self._file.with_suffix(".new")
-            with chown_new_paths_like_parent(beside):
-                beside.write_bytes(dumps([settings.cluster, rows, list(settings.controllers), list(self.controllers)]))
-            beside.replace(self._file)
+        stored = [settings.cluster, rows, list(settings.controllers), list(self.controllers)]
+        self._files.store(ADDRESS_BOOK_FILE, dumps(stored))
 
 
 class AddressBookMembershipSync:

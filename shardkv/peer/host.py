@@ -82,10 +82,13 @@ async def host_replica(
         replica.report_recovered()
         with replica.scope:
             async with replica.rpc, trio.open_nursery() as tasks:
+                replica.files.start(tasks, replica.trouble)
                 await _Host(replica, stop, tasks, make_service, methods).run()
     except* CorruptRecord as found:
         if not replica.start_over(str(flatten_exception_group(found)[0])):
             raise
+    finally:  # also after an error: a retired peer has closed its ports by now, and leaves its marker
+        await replica.files.finish()
     gone = replica.gone or replica.databases.gone()  # it may have been stopped just after the deletion
     if replica.gone or (gone and replica.settings.directory.exists()):
         await copy_deleted_databases_and_fail(replica, gone)
@@ -166,11 +169,9 @@ class _Host:
             replica.machine.shard_count(txn)  # raises if the disk has another number
         if replica.controllers() and (self._access is not None or settings.gid):
             me = {settings.name: address_text(settings.peers[settings.peer])}
-            standing = ControllerCheckIn(
-                replica.to_controllers, settings.gid, me, self._read_own_past, settings.directory
-            )
+            standing = ControllerCheckIn(replica.to_controllers, settings.gid, me, self._read_own_past, replica.files)
             self._tokens = TokenListRefresher(
-                self._access or AcceptedTokens({}), standing, settings.directory, self._port.check_tokens
+                self._access or AcceptedTokens({}), standing, replica.files, self._port.check_tokens
             )
             replica.store_tokens = self._tokens.store_again
             if settings.gid:  # a group that was given up must not open its port

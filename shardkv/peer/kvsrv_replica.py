@@ -15,6 +15,7 @@ from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.replica import PeerLogEvent, Replica, ShardConfigReader, wall_ms
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.small_files import SmallFiles
 from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog.storage import level_of_format_version, raise_format_version_to_level
 from shardkv.store.engine import CorruptRecord, DamagedFile, ReadTxn
@@ -50,10 +51,11 @@ class KvsrvReplica(Replica):
         config_of: ShardConfigReader,
         *,
         shrink_from: float = 0.0,
+        files: SmallFiles | None = None,
     ) -> None:
-        """Open the disk. Raises `StoreError`. `shrink_from` is for `run_replica_with_restarts`; a kvsrv never restarts
-        to shrink."""
-        super().__init__(settings, machine, on_event)
+        """Open the disk. Raises `StoreError`. `shrink_from` and `files` are for `run_replica_with_restarts`; a kvsrv
+        never restarts to shrink."""
+        super().__init__(settings, machine, on_event, files)
         path = settings.directory / "state"
         tables, stamp = kvsrv_tables(machine), settings.stamp("state")
         try:

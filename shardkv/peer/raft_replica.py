@@ -27,6 +27,7 @@ from shardkv.peer.members import GroupMembers, decode_members
 from shardkv.peer.past import UndoLogWriter
 from shardkv.peer.replica import PeerLogEvent, Replica, ShardConfigReader
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.small_files import SmallFiles
 from shardkv.peer.status import ROLLED_BACK_NOTE, WRITES_LOST_HEALTH_PREFIX, ReplicaStatus
 from shardkv.raftlog import incarnations
 from shardkv.raftlog.codec import CodecError, checked_array
@@ -178,6 +179,7 @@ class RaftReplica(Replica):
         *,
         damage: str = "",
         shrink_from: float = float("-inf"),
+        files: SmallFiles | None = None,
         hardware: Hardware | None = None,
         config_after: ConfigNumsAfterReplayReader | None = None,
     ) -> None:
@@ -185,10 +187,10 @@ class RaftReplica(Replica):
 
         It reads no table of the state machine: only `host` can respond to damage there by starting a new replica.
 
-        `damage` is what the last replica of this process found wrong with state/. This replica does not restart to
-        shrink its files before the time `shrink_from`.
+        `damage` is what the last replica of this process found wrong with state/, and `files` is its writer of the
+        small files. This replica does not restart to shrink its files before the time `shrink_from`.
         """
-        super().__init__(settings, machine, on_event)
+        super().__init__(settings, machine, on_event, files)
         self._shrink_from = shrink_from
         self._offered: Callable[[int], int | None] = lambda peer: None
         hardware = hardware or Hardware()
@@ -606,7 +608,7 @@ async def run_replica_with_restarts(
                 raise StoreError(
                     f"state/ was damaged {times} times in {STATE_REBUILD_WINDOW_S:.0f} s, now: {replica.damage}"
                 )
-            replica = make(damage=replica.damage)
+            replica = make(damage=replica.damage, files=replica.files)
         else:
-            replica = make(shrink_from=trio.current_time() + MIN_SHRINK_INTERVAL_S)
+            replica = make(shrink_from=trio.current_time() + MIN_SHRINK_INTERVAL_S, files=replica.files)
         await run(replica)

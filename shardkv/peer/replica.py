@@ -16,7 +16,7 @@ import time
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from functools import cached_property
 from random import SystemRandom
 from typing import Any
@@ -25,7 +25,6 @@ import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.address_book import ADDRESS_BOOK_FILE as ADDRESSES_FILE
 from shardkv.peer.address_book import AddressBook
 from shardkv.peer.calls import Call
 from shardkv.peer.disk import CommitProgress, PeerEngine, PeerWriter
@@ -34,9 +33,8 @@ from shardkv.peer.open_databases import DatabaseFileGuard
 from shardkv.peer.output import wait_for_output
 from shardkv.peer.ports import reword_token_refusal
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.small_files import SmallFiles
 from shardkv.peer.status import ReplicaStatus
-from shardkv.peer.tokens import TOKEN_LIST_FILE as TOKENS_FILE
-from shardkv.places import EPOCH_FILE
 from shardkv.raftlog import features
 from shardkv.raftlog.incarnations import Sender
 from shardkv.raftlog.levels import FeatureLevelControl
@@ -45,7 +43,6 @@ from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import ProblemRateLimiter
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.store.directory import sync_file
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
 
 PeerLogEvent = dict[str, Any]
@@ -99,14 +96,20 @@ class Replica(ABC):
     """How often the peer has started."""
 
     def __init__(
-        self, settings: PeerSettings, machine: VersionedMachine, on_event: Callable[[PeerLogEvent], None]
+        self,
+        settings: PeerSettings,
+        machine: VersionedMachine,
+        on_event: Callable[[PeerLogEvent], None],
+        files: SmallFiles | None,
     ) -> None:
         self.settings = settings
         self.machine = machine
         self.on_event = on_event
         self.rpc = TcpRpcClient(settings.cluster, settings.routes, settings.secret)
         """The client for all calls that the peer makes. The host opens it."""
-        self.book = AddressBook(settings)
+        self.files = files or SmallFiles(settings.directory)
+        """The writer of the small files beside the databases. The host starts it."""
+        self.book = AddressBook(settings, self.files)
         self.removed = trio.Event()
         """Set when the peer finds that its group has removed it. Then it ends."""
         self.shortage = ""
@@ -145,16 +148,13 @@ class Replica(ABC):
             self._die(self.settings.name, self.on_event, error)
 
     def store_lists(self) -> None:
-        """Rewrite and sync the files with the tokens and addresses that the peer has learned.
+        """Have the tokens and addresses that the peer has learned stored again.
 
         Whatever deleted or replaced the database files may have hit these too, and the next start needs them until it
         reaches the controllers.
         """
         self.store_tokens()
         self.book._save()
-        for name in (TOKENS_FILE, EPOCH_FILE, ADDRESSES_FILE):
-            with suppress(OSError):  # all of it can be learned again
-                sync_file(self.settings.directory / name)
 
     def address_of(self, peer: int) -> str | None:
         """Return the current address of a peer of the group, or None if it is unknown."""

@@ -46,6 +46,7 @@ async def copy_deleted_databases_and_fail(replica: Replica, gone: list[str]) -> 
         if forked := replica.forked():  # the file that remembers this may be deleted too
             record_log_fork(replica.settings.directory, forked)
         replica.store_lists()
+        await replica.files.finish()
         return await replica.databases.copy()
 
     for writer, _ in replica.writers:

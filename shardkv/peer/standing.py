@@ -29,8 +29,8 @@ from shardkv.client.router import GROUP_STANDING_METHOD, LIST_TOKENS_METHOD, PRE
 from shardkv.config import MAX_CONFIG_NUM
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import stored_epoch, stored_shard_count
+from shardkv.peer.small_files import SmallFiles
 from shardkv.places import EPOCH_FILE, GROUP_RETIRED_FILE
-from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.store.engine import CannotOpen, ReadTxn
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import checked_int
@@ -72,7 +72,7 @@ class ControllerCheckIn:
     """One peer's periodic check with the controllers: whether to trust them, whether its group is retired, and which
     tokens are valid.
 
-    `me` maps the peer's name to its address. Without a `directory` nothing is stored.
+    `me` maps the peer's name to its address. Without `files` nothing is stored.
     """
 
     def __init__(
@@ -81,18 +81,18 @@ class ControllerCheckIn:
         gid: int,
         me: Mapping[str, str],
         past: Callable[[], StoredEpochAndShardUse],
-        directory: Path | None,
+        files: SmallFiles | None,
     ) -> None:
         self._controllers = controllers
         self._gid = gid
         self._me = dict(me)
         self._past = past
-        self._directory = directory
+        self._files = files
         self.epoch = 0
         """The epoch of the last controllers that were believed."""
-        if directory is not None:
+        if files is not None:
             with suppress(OSError, ValueError):
-                self.epoch = int((directory / EPOCH_FILE).read_text(encoding="ascii"))
+                self.epoch = int(files.read(EPOCH_FILE).decode("ascii"))
 
     @property
     def is_outdated(self) -> bool:
@@ -151,9 +151,5 @@ class ControllerCheckIn:
             raise Refused(PRE_REBUILD_CONTROLLERS_REASON)
 
     def _store(self, name: str, text: str) -> None:
-        if self._directory is not None:
-            with suppress(OSError):  # the controllers say it again
-                beside = self._directory / f"{name}.new"
-                with chown_new_paths_like_parent(beside):
-                    beside.write_text(text, encoding="ascii")
-                beside.replace(self._directory / name)
+        if self._files is not None:
+            self._files.store(name, text.encode("ascii"))

@@ -9,18 +9,17 @@ closed. If the controllers do not answer, a peer goes on with the last list, whi
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
 from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
 from shardkv.errors import Refused, Unavailable
+from shardkv.peer.small_files import TOKEN_LIST_FILE as TOKEN_LIST_FILE
+from shardkv.peer.small_files import SmallFiles
 from shardkv.peer.status import CONTROLLERS_SILENT_LIMIT_S
 from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
 from shardkv.raftlog.net.access import TOKEN_BYTES, AcceptedTokens, Role
-from shardkv.store.directory import chown_new_paths_like_parent
 from shardkv.wire.limits import checked_int
 from shardkv.wire.replies import Reply
 
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
 
 TOKEN_POLL_INTERVAL_S = 2.0
 """How often a peer asks for the list, in seconds."""
-TOKEN_LIST_FILE = "tokens"
 TOKENS_MAX = 1000
 MAX_TOKEN_NAME_CHARS = 64
 
@@ -79,13 +77,14 @@ class TokenListRefresher:
     """The task that keeps one peer's list of tokens up to date. It calls `changed` after each change."""
 
     def __init__(
-        self, access: AcceptedTokens, standing: ControllerCheckIn, directory: Path, changed: Callable[[], None]
+        self, access: AcceptedTokens, standing: ControllerCheckIn, files: SmallFiles, changed: Callable[[], None]
     ) -> None:
         self._access = access
         self._standing = standing
-        self._file = directory / TOKEN_LIST_FILE
+        self._files = files
         self._changed = changed
         self._grants: tuple[Grant, ...] = ()
+        self._is_file_unread = False
         self._heard = trio.current_time()
 
     def unheard_s(self) -> float:
@@ -100,8 +99,7 @@ class TokenListRefresher:
         `trouble` is called when the list gets too old, and when it is fresh again. The task counts as started once all
         controllers were asked.
         """
-        with suppress(OSError, CodecError):  # without a list nobody but the operator and the peers gets in
-            self._apply_grants(checked_grants(loads_stored(self._file.read_bytes())))
+        self._load()
         why = await self._fetch_grants(0.0)
         task_status.started()
         await trio.sleep(0.0 if why else TOKEN_POLL_INTERVAL_S)
@@ -120,6 +118,18 @@ class TokenListRefresher:
                 )
             await trio.sleep(TOKEN_POLL_INTERVAL_S)
 
+    def _load(self) -> None:
+        """Use the stored list, and have it and its epoch synced, which the last process may not have done. Without a
+        list, nobody but the operator and the peers gets in."""
+        try:
+            self._apply_grants(checked_grants(loads_stored(self._files.read(TOKEN_LIST_FILE))))
+        except FileNotFoundError:
+            self._standing.store_epoch()
+        except (OSError, CodecError):
+            self._is_file_unread = True
+        else:
+            self.store_again()
+
     async def _fetch_grants(self, deadline_s: float) -> str:
         """Get the list. Returns why that has failed, or "". Raises `Retired`."""
         try:
@@ -132,9 +142,10 @@ class TokenListRefresher:
         return ""
 
     def _apply_grants(self, grants: tuple[Grant, ...]) -> None:
-        if grants == self._grants:
+        # A later start may be able to read that file, so even an empty list must replace it.
+        if grants == self._grants and not self._is_file_unread:
             return
-        self._grants = grants
+        self._grants, self._is_file_unread = grants, False
         self._access.grant({grant.verifier: grant.role for grant in grants})
         self._changed()
         self._store()
@@ -145,11 +156,4 @@ class TokenListRefresher:
         self._standing.store_epoch()
 
     def _store(self) -> None:
-        with suppress(OSError):
-            beside = self._file.with_suffix(".new")
-            beside.unlink(missing_ok=True)
-            # Whoever has a verifier could impersonate a server, and learn the token of a client that connects to it.
-            with chown_new_paths_like_parent(beside):
-                beside.touch(0o600)
-            beside.write_bytes(dumps([list(grant) for grant in self._grants]))
-            beside.replace(self._file)
+        self._files.store(TOKEN_LIST_FILE, dumps([list(grant) for grant in self._grants]))

@@ -14,6 +14,7 @@ from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
+from shardkv.peer.small_files import SmallFiles
 from shardkv.peer.standing import ControllerCheckIn, StoredEpochAndShardUse
 from shardkv.peer.tokens import TokenListRefresher
 from shardkv.raftlog.codec import CodecError, loads
@@ -231,9 +232,10 @@ def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
         with pytest.raises(Refused, match="group 2 has had shards"):
             await control.join({3: old._servers(3)})
         await api.rebuild(control, {1: group_addresses(old)[1]}, [])  # group 2 has called
-        await standing_of(new, 3, StoredEpochAndShardUse(), tmp_path).ask(taken.append, 5)
+        files = SmallFiles(tmp_path)
+        await standing_of(new, 3, StoredEpochAndShardUse(), files).ask(taken.append, 5)
         with pytest.raises(Refused, match="older than the last"):
-            await standing_of(old, 3, StoredEpochAndShardUse(), tmp_path).ask(taken.append, 5)
+            await standing_of(old, 3, StoredEpochAndShardUse(), files).ask(taken.append, 5)
         assert taken == [[]]
         await check_has_all_keys(new)
 
@@ -244,9 +246,10 @@ def test_a_peer_whose_group_has_seen_a_rebuild_drops_the_old_tokens(tmp_path):
     async def body(old):
         token, access, past = Token(bytes(32)), AcceptedTokens({}), [StoredEpochAndShardUse(0, True)]
         await old.controller_client().grant("app", token, Role.READ)
-        standing = ControllerCheckIn(old.controller_client()._group, 1, {}, lambda: past[0], tmp_path)
+        files = SmallFiles(tmp_path)
+        standing = ControllerCheckIn(old.controller_client()._group, 1, {}, lambda: past[0], files)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(TokenListRefresher(access, standing, tmp_path, lambda: None).run, print)
+            nursery.start_soon(TokenListRefresher(access, standing, files, lambda: None).run, print)
             await trio.sleep(1)
             assert access.find(token_id(token.verifier))
             past[0] = StoredEpochAndShardUse(7, True)  # it reaches only the old controllers

@@ -11,6 +11,7 @@ from shardkv.ctrler import api
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
+from shardkv.peer.small_files import SmallFiles, replace_small_file
 from shardkv.peer.standing import Retired, StoredEpochAndShardUse, refuse_if_retired
 from shardkv.raftlog.storage import read_hard_state
 from shardkv.store.memory_engine import MemoryEngine
@@ -95,8 +96,11 @@ def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
         cluster.group(1).crash()
         with pytest.raises(Unavailable):
             await kv.get(IN[1], deadline_s=10)
+        files = SmallFiles(tmp_path)
         with pytest.raises(Retired):
-            await standing_of(cluster, 2, StoredEpochAndShardUse(0, True), tmp_path).ask(print, 5)
+            await standing_of(cluster, 2, StoredEpochAndShardUse(0, True), files).ask(print, 5)
+        assert b"given up" in files.read("retired")
+        replace_small_file(tmp_path / "retired", files.read("retired"))
         with pytest.raises(Retired):
             refuse_if_retired(2, tmp_path)
         with pytest.raises(Refused, match="group 2 was given up"):

@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.powercut.campaign import CampaignReport
 
 
-TARGETS = ("store", "folder", "shared", "peer")
+TARGETS = ("store", "folder", "shared", "peer", "lists")
 
 
 @click.command()
 @click.argument("targets", nargs=-1, type=click.Choice(TARGETS), metavar=f"[{'|'.join(TARGETS)}]...")
 @click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Decides the load and the states.")
 @click.option(
-    "--states", type=click.IntRange(1), help="How many different states.  [default: store 2500, folder and peer 1500]"
+    "--states", type=click.IntRange(1), help="How many different states.  [default: store 2500, the others 1500]"
 )
 @click.option("--jobs", type=click.IntRange(1), help="Processes that recover.  [default: one per core]")
 @click.option("--plant", metavar="BUG", help="Record with a bug planted, to see that it is found; `list` names them.")

@@ -1,6 +1,6 @@
 """The process that recovers states, and may die of one: `python -m tests.powercut.child TARGET SETUP`.
 
-TARGET is `store`, `folder` or `peer`, SETUP what its check must know, as JSON. Each line of standard input is
+TARGET is one of the command's, SETUP what its check must know, as JSON. Each line of standard input is
 {"root", "owed"}: a state's directory, and what the recorded program owed by then. Each is answered by one line
 {"wrong": [text, ...]}.
 """
@@ -81,6 +81,10 @@ def checker(target: str, setup: dict[str, Any]) -> Callable[[Path, dict[str, Any
         from tests.powercut import folder
 
         return lambda root, owed: folder.check(root, owed, setup["seed"])
+    if target == "lists":
+        from tests.powercut import lists
+
+        return lists.check
 
     from tests.powercut import peer
 

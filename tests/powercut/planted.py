@@ -88,8 +88,27 @@ PEER = tuple(
 )
 """Bugs of the catalogue that only a crash shows."""
 
-PLANTED: dict[str, Mutant] = {mutant.name: mutant for mutant in (*STORE, *PEER)}
-TARGET_OF = dict.fromkeys((mutant.name for mutant in STORE), "store") | dict.fromkeys(
-    (mutant.name for mutant in PEER), "peer"
+_SMALL_FILES = "shardkv.peer.small_files"
+
+LISTS = (
+    Mutant(
+        "small-file-not-synced",
+        "a new list takes the file's name before its contents are durable",
+        (Edit("shardkv.peer.atomic_file", "            sync_descriptor(handle)\n", ""),),
+    ),
+    Mutant(
+        "small-file-name-not-synced",
+        "a power cut brings the old list back: the directory was not synced",
+        (Edit(_SMALL_FILES, "    sync_directory(file.parent)\n", ""),),
+    ),
+    Mutant(
+        "epoch-before-its-list",
+        "after a power cut, the tokens from before a rebuild count as those of the new controllers",
+        (Edit(_SMALL_FILES, "key=lambda name: name == EPOCH_FILE", "key=lambda name: name != EPOCH_FILE"),),
+    ),
 )
+
+_BY_TARGET = {"store": STORE, "peer": PEER, "lists": LISTS}
+PLANTED: dict[str, Mutant] = {mutant.name: mutant for mutants in _BY_TARGET.values() for mutant in mutants}
+TARGET_OF = {mutant.name: target for target, mutants in _BY_TARGET.items() for mutant in mutants}
 """Which program shows each. (A peer has a store, and shows those of the store, too.)"""

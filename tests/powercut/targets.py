@@ -20,11 +20,12 @@ from shardkv.tools.testkit.powercut.campaign import PromiseTracker, RecordedProg
 from shardkv.tools.testkit.powercut.recording import read_recording
 from shardkv.tools.testkit.powercut.strace import record
 from tests.powercut.child import Child
+from tests.powercut.lists import ListsWitness
 from tests.powercut.peer import RECORDED, PeerWitness, drive
 from tests.powercut.peer_load import GID
 from tests.powercut.store import StoreWitness
 
-STATES = {"store": 2500, "folder": 1500, "shared": 1500, "peer": 1500}
+STATES = {"store": 2500, "folder": 1500, "shared": 1500, "peer": 1500, "lists": 1500}
 """How many different states a campaign looks at, unless told otherwise."""
 ROOT_NAME = "disk"
 MARKS_FILE = "marks"
@@ -75,10 +76,12 @@ _MAKERS: dict[str, Callable[[Path, int, str], dict[str, Any]]] = {
     "folder": partial(_program, "tests.powercut.folder"),
     "shared": partial(_program, "tests.powercut.shared"),
     "peer": _peer,
+    "lists": partial(_program, "tests.powercut.lists_load"),
 }
 _WITNESSES: dict[str, Callable[[], PromiseTracker]] = {
     "store": StoreWitness,
     "folder": StoreWitness,
     "shared": StoreWitness,
     "peer": lambda: PeerWitness(RECORDED),
+    "lists": ListsWitness,
 }

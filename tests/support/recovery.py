@@ -43,9 +43,9 @@ async def lose_controllers_while(cluster, holds, shard, gid):
     return copy_with_new_controllers(cluster)
 
 
-def standing_of(cluster, gid, past, directory=None):
+def standing_of(cluster, gid, past, files=None):
     caller = cluster.controller_client()._group
-    return ControllerCheckIn(caller, gid, {f"server-{gid}-0": f"server-{gid}-0"}, lambda: past, directory)
+    return ControllerCheckIn(caller, gid, {f"server-{gid}-0": f"server-{gid}-0"}, lambda: past, files)
 
 
 IN = {shard: next(key for key in KEYS if shard_of(key, SHARDS) == shard) for shard in range(SHARDS)}

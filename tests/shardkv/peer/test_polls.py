@@ -10,6 +10,7 @@ from shardkv.client.controller_caller import ASK_ALL_TIMEOUT_S, ControllerCaller
 from shardkv.client.router import GROUP_STANDING_METHOD
 from shardkv.peer.address_report import AddressReporter
 from shardkv.peer.followers import RECENT_REPLY_WINDOW_S
+from shardkv.peer.small_files import SmallFiles
 from shardkv.peer.standing import ControllerCheckIn, Retired, StoredEpochAndShardUse
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenListRefresher
 from shardkv.raftlog.net.access import AcceptedTokens
@@ -105,7 +106,8 @@ async def test_a_peer_does_not_flood_controllers_that_hold_an_election(autojump_
     peer = Peer()
     peer.start_soon = nursery.start_soon
     peer.replies["a:1"] = FOLLOWER
-    await nursery.start(TokenListRefresher(AcceptedTokens({}), peer.standing, tmp_path, lambda: None).run, print)
+    refresher = TokenListRefresher(AcceptedTokens({}), peer.standing, SmallFiles(tmp_path), lambda: None)
+    await nursery.start(refresher.run, print)
     peer.asked.clear()
     await trio.sleep(0.5)
     assert 0 < peer.asked.count("b:1") <= 12, "with the pauses of a client it would be twice as many"

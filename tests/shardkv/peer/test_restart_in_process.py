@@ -29,6 +29,7 @@ class Replica:
         self.starts = starts
         self.damage = ""
         self.shrink = trio.Event()
+        self.files = object()
 
     def forked(self) -> str:
         return ""
@@ -40,7 +41,7 @@ class Replica:
 async def lived(times: int) -> list[str]:
     starts: list[str] = []
 
-    def make(damage: str = "") -> Replica:
+    def make(damage: str = "", files: object = None) -> Replica:
         starts.append(damage)
         return Replica(times, starts)
 
@@ -63,7 +64,7 @@ async def test_a_state_that_is_damaged_again_and_again_ends_the_peer() -> None:
 async def test_the_error_counts_every_damage_of_a_peer_that_has_run_for_long(autojump_clock) -> None:
     starts: list[str] = []
 
-    def make(damage: str = "") -> Replica:
+    def make(damage: str = "", files: object = None) -> Replica:
         starts.append(damage)
         return Replica(10, starts)
 
@@ -80,7 +81,7 @@ async def test_after_one_that_ends_for_a_shrinking_another_goes_on_and_does_not_
 
     not_before: list[float] = []
 
-    def make(shrink_from: float = float("-inf")) -> Replica:
+    def make(shrink_from: float = float("-inf"), files: object = None) -> Replica:
         not_before.append(shrink_from)
         replicas.append(Replica(0, [""]))
         return replicas[-1]

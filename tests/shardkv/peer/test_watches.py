@@ -6,6 +6,7 @@ import trio
 
 from shardkv.errors import Unavailable
 from shardkv.peer.followers import LAG_SAMPLE_INTERVAL_S, FollowerLagMonitor
+from shardkv.peer.small_files import SmallFiles
 from shardkv.peer.status import CONTROLLERS_SILENT_LIMIT_S, PROBLEM_GRACE_PERIOD_S
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, TokenListRefresher
 from shardkv.raftlog.net.access import AcceptedTokens
@@ -21,7 +22,8 @@ async def test_a_peer_says_once_that_it_does_not_hear_the_controllers(tmp_path, 
         await trio.sleep(deadline_s)
         raise Unavailable("nobody listens")
 
-    watch = TokenListRefresher(AcceptedTokens({}), SimpleNamespace(ask=ask, is_outdated=False), tmp_path, lambda: None)
+    standing = SimpleNamespace(ask=ask, is_outdated=False, store_epoch=lambda: None)
+    watch = TokenListRefresher(AcceptedTokens({}), standing, SmallFiles(tmp_path), lambda: None)
     nursery.start_soon(watch.run, said.append)
     await trio.sleep(60.5)
     answers[0] = False

@@ -21,6 +21,7 @@ from shardkv.ctrler.config_store import RemoteStore
 from shardkv.errors import Unavailable
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
+from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -35,7 +36,7 @@ from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import ImportedExportsSource, in_process_controller
 from shardkv.tools.cluster.procedures.backups import BackupKeySource
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.remote.peer_calls import open_rpc_client
+from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 from shardkv.tools.inspect.copies.export import export_peer, restore_peer
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
@@ -69,9 +70,9 @@ async def ended(folder):
                 await cluster.kill_all()
 
 
-def assert_all_peers_know_the_token(cluster):
-    """A peer stores the list when it has got it."""
-    assert [name for name in cluster.addresses() if not (cluster.folder / name / "tokens").exists()] == []
+async def assert_all_peers_know_the_token(cluster, token):
+    async with open_rpc_client(cluster.manifest.cluster, Token.parse(token)) as rpc:
+        assert (await peer_statuses(rpc, cluster.addresses(), 30)).keys() == cluster.addresses().keys()
 
 
 async def all_of(folder):
@@ -235,7 +236,7 @@ async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_com
         await do("backup", tmp_path / "with-token", "--dir", a.folder)
         assert "left out: 1" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
         said = await do("restore", tmp_path / "with-token", "--dir", d.folder, "--tokens")
-        assert_all_peers_know_the_token(d)
+        await assert_all_peers_know_the_token(d, token)
         async with shardkv.connect(d.folder, token=token) as kv:
             await kv.get("k1")
         assert f"`shardkv token remove --dir {d.folder}`" in said  # without --dir, it would revoke the original's token
@@ -302,7 +303,7 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
     names = [f"server-{gid}-0" for gid in range(3)]
     async with ProcessCluster(tmp_path / "old", **SMALL) as old, old.client() as kv:
         highest = max([await kv.put(key, b"v") for key in "abcd"])
-        await do("token", "add", "shop", "--dir", old.folder)
+        token = (await do("token", "add", "shop", "--dir", old.folder, "--json"))["token"]
         for moment in ("before", "after"):
             for name in names:
                 await do("inspect", "export", old.folder / name, tmp_path / f"{moment}-{name}")
@@ -332,7 +333,7 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
         await trio.to_thread.run_sync(partial(imported, folder, *["after"] * 3))
         async with ended(tmp_path / folder) as new:
             await new.up(Layout())
-            assert_all_peers_know_the_token(new)
+            await assert_all_peers_know_the_token(new, token)
             async with shardkv.connect(new.folder) as kv:
                 assert await kv.get("a") == (b"v", 1)
                 versions = [await kv.put(key, b"w") for key in "abcd"]

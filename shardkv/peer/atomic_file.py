@@ -1,0 +1,28 @@
+"""Writes a whole file so that a crash never leaves a part of it under its name."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from shardkv.store.directory import chown_new_paths_like_parent, sync_descriptor
+
+
+def write_file_atomically(file: Path, data: bytes, mode: int) -> None:
+    """Write `data` to a new file that has `mode` from the start, sync it, and rename it to `file`. The caller must sync
+    the directory. Raises `OSError`."""
+    unfinished = file.with_suffix(".new")
+    unfinished.unlink(missing_ok=True)  # one that a crash has left may have another mode or owner
+    try:
+        with chown_new_paths_like_parent(unfinished):
+            handle = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+        with os.fdopen(handle, "wb") as output:
+            output.write(data)
+            output.flush()
+            sync_descriptor(handle)
+        unfinished.rename(file)
+    except OSError:
+        with suppress(OSError):
+            unfinished.unlink()  # give its space back
+        raise

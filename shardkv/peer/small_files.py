@@ -1,0 +1,128 @@
+"""The small files in a peer's directory: its tokens, their epoch, its addresses, and the marker of a retired group.
+
+A peer uses what it learns at once, and a worker thread stores it afterwards. All of it can be learned again, so a write
+that fails or hangs must not hold up the peer or end it.
+
+**The rules**: a power cut leaves each file with its old or its new contents. The epoch vouches for the list of tokens,
+so it is written only when that list is durable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from shardkv.peer.atomic_file import write_file_atomically
+from shardkv.places import EPOCH_FILE
+from shardkv.store.directory import sync_directory, sync_file
+
+TOKEN_LIST_FILE = "tokens"
+WRITE_RETRY_PAUSE_S = 2.0
+"""The pause after a write has failed."""
+FINISH_TIMEOUT_S = 3.0
+"""How long a replica that ends waits for its small files."""
+
+
+def replace_small_file(file: Path, data: bytes, *, always_rewrite: bool = False) -> None:
+    """Make `data` the durable contents of `file`. If it has them already, only sync it. Raises `OSError`."""
+    # Whoever has a verifier could impersonate a server, and learn the token of a client that connects to it.
+    is_secret = file.name == TOKEN_LIST_FILE
+    if always_rewrite or not _has_contents(file, data):
+        write_file_atomically(file, data, 0o600 if is_secret else 0o666)
+    else:
+        if is_secret and file.stat().st_mode & 0o077:
+            with suppress(OSError):  # it is another user's, or its file system has no modes
+                file.chmod(0o600)
+        sync_file(file)  # an older release has not synced it, and a killed peer may not have synced its name
+    sync_directory(file.parent)
+
+
+def _has_contents(file: Path, data: bytes) -> bool:
+    try:
+        return not file.is_symlink() and file.read_bytes() == data
+    except OSError:
+        return False
+
+
+def _replace_all(directory: Path, contents: Mapping[str, bytes], failed_before: Collection[str]) -> dict[str, OSError]:
+    """Replace the files with these names. Return the reason for each one that is not durable."""
+    errors: dict[str, OSError] = {}
+    for name in sorted(contents, key=lambda name: name == EPOCH_FILE):  # the epoch comes last
+        if name == EPOCH_FILE and TOKEN_LIST_FILE in errors:
+            errors[name] = errors[TOKEN_LIST_FILE]
+            continue
+        try:
+            # After a sync has failed, a second sync of the same file can succeed without writing anything.
+            replace_small_file(directory / name, contents[name], always_rewrite=name in failed_before)
+        except OSError as error:
+            errors[name] = error
+    return errors
+
+
+class SmallFiles:
+    """The writer of one peer's small files.
+
+    Each replica of a process hands it to the next one, because a write may outlive the replica that has begun it.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._pending: dict[str, bytes] = {}
+        self._errors: dict[str, OSError] = {}
+        # An abandoned thread keeps its place in the limiter until it ends, so it cannot overtake a later write.
+        self._one_thread = trio.CapacityLimiter(1)
+        self._tasks: trio.Nursery | None = None
+        self._has_task = False
+        self._trouble: Callable[[str], None] = lambda text: None
+
+    def read(self, name: str) -> bytes:
+        """Return the contents of a file, or those that an earlier replica could not write yet. Raises `OSError`."""
+        return self._pending[name] if name in self._pending else (self._directory / name).read_bytes()
+
+    def store(self, name: str, data: bytes) -> None:
+        """Have a file replaced with `data`, and return at once. Store a list of tokens before its epoch."""
+        self._pending[name] = data
+        self._start_task_if_needed()
+
+    def start(self, tasks: trio.Nursery, trouble: Callable[[str], None]) -> None:
+        """Write in `tasks` from now on. `trouble` is called when writes begin to fail."""
+        self._tasks, self._trouble, self._has_task = tasks, trouble, False
+        self._start_task_if_needed()
+
+    async def finish(self) -> None:
+        """Try once more to write what is left, for at most `FINISH_TIMEOUT_S`. The `tasks` must have ended."""
+        self._tasks = None
+        if self._pending:
+            with trio.move_on_after(FINISH_TIMEOUT_S) as waiting:
+                await self._write_pending()
+            if waiting.cancelled_caught:
+                self._trouble(f"no longer waits for a write that hangs: {', '.join(self._pending)}")
+
+    def _start_task_if_needed(self) -> None:
+        if self._pending and self._tasks is not None and not self._has_task:
+            self._has_task = True
+            self._tasks.start_soon(self._write_until_durable)
+
+    async def _write_until_durable(self) -> None:
+        while self._pending:
+            await self._write_pending()
+            if self._errors:
+                await trio.sleep(WRITE_RETRY_PAUSE_S)
+        self._has_task = False
+
+    async def _write_pending(self) -> None:
+        batch, self._pending = self._pending, {}
+        try:
+            errors = await trio.to_thread.run_sync(
+                _replace_all, self._directory, batch, self._errors, abandon_on_cancel=True, limiter=self._one_thread
+            )
+            batch = {name: batch[name] for name in errors}
+        finally:  # also if this is cancelled, since nobody learns how an abandoned write ends
+            self._pending = batch | self._pending
+        if errors and not self._errors:
+            name, error = next(iter(errors.items()))
+            self._trouble(f"cannot write {self._directory / name}, so a restart may find it outdated: {error.strerror}")
+        self._errors = errors
