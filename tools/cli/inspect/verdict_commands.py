@@ -22,7 +22,8 @@ from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failur
 from shardkv.tools.inspect.checks.findings import Verdict
 from shardkv.tools.inspect.checks.incident import MASS_WRITE_KINDS, Incident
 from shardkv.tools.inspect.cluster.discovery import discover_peers
-from shardkv.tools.inspect.report.verdict_text import finding_title, verdict_lines
+from shardkv.tools.inspect.report.finding_blocks import finding_title
+from shardkv.tools.inspect.report.verdict_text import verdict_lines
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
 from shardkv.tools.inspect.verdict.run_checks import judge, verify_places
 
@@ -95,7 +96,7 @@ def verdict(directories: list[Path], html_file: Path | None, redact_values: bool
 
 
 def _as_json(found: Verdict, further: str | None, *, is_plain: bool) -> Row:
-    row = {key: value for key, value in asdict(found).items() if key not in ("gaps", "trimmed")}
+    row = {key: value for key, value in asdict(found).items() if key not in ("gaps", "trimmed", "logs")}
     listed = [{field.name: one[field.name] for field in fields(Incident)} for one in row["incidents"]]
     incidents = {"found": listed, "not_looked_for": MASS_WRITE_KINDS if is_plain else (), "command": further}
     return row | {"suspects": found.suspects, "incidents": incidents}

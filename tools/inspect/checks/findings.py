@@ -73,7 +73,8 @@ class Verdict:
     only if every peer's log and state was checked. `cluster` is the cluster's id in hex, and `configuration` the number
     of the one in force, if they are known. The faults come first in `findings`, and the notes last. `gaps` say which
     entries could not be compared. `incidents` are ranked, and do not change the result. `trimmed` is a
-    sentence about the journals that have dropped their oldest lines, or "".
+    sentence about the journals that have dropped their oldest lines, or "". `logs` is one about how much of
+    logs/ was read, or "" if no peer of a cluster was.
     """
 
     result: VerdictResult
@@ -84,6 +85,7 @@ class Verdict:
     gaps: tuple[str, ...] = ()
     incidents: tuple[Incident, ...] = ()
     trimmed: str = ""
+    logs: str = ""
 
     @property
     def suspects(self) -> tuple[str, ...]:

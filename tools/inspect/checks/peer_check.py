@@ -295,9 +295,15 @@ def with_hot_copy_note(
     }
     if not signs:
         return list(findings)
-    note = peer_findings.maybe_hot_copies(signs)
-    warning = f"But first see the note that {note.text} too. If so, these steps may lose acknowledged writes."
-    return [*(replace(one, advice=f"{one.advice} {warning}") if one in rollbacks else one for one in findings), note]
+    has_sound_peer = bool({*group.labels} - proven - signs.keys())
+
+    def revise(fault: Finding) -> Finding:
+        # The advice for a fault of the whole group says which peers to start first, so it is always needed.
+        if has_sound_peer or fault.place == group.place:
+            return replace(fault, advice=f"{fault.advice} {peer_findings.HOT_COPIES_WARNING}")
+        return replace(fault, advice=peer_findings.NO_SOUND_PEER_ADVICE)
+
+    return [*(revise(one) if one in rollbacks else one for one in findings), peer_findings.maybe_hot_copies(signs)]
 
 
 def missing_event_log_findings(

@@ -153,6 +153,13 @@ def group_without_usable_state(group: ReplicaGroup, stateless: Sequence[str]) ->
 # --- the log of events ------------------------------------------------------------------------------------------------
 
 UNLESS_NEW_DISKS_CAVEAT = ", unless they were new disks whose first start is not in the log"
+HOT_COPIES_WARNING = (
+    "But first see the note on the peers that may be old too. If they are, these steps may lose writes."
+)
+NO_SOUND_PEER_ADVICE = (
+    "Keep it stopped, and put its newest directory back. If that is lost, follow the note on the other peers, "
+    "which may be old too, and inspect again."
+)
 
 
 def failed_commit(disk: InspectedDisk, databases: Sequence[str], *, in_folder: bool) -> Finding:
@@ -201,6 +208,8 @@ def term_behind_event_log(disk: InspectedDisk, term: int, events: EventLogSummar
 
 
 def _describe_last_logged_start(events: EventLogSummary) -> str:
+    if events.is_from_stop:
+        return f"{events.file} has a stop at {format_time(events.time_ms)}, after its start number {events.boot}"
     return f"{events.file} has its start number {events.boot} at {format_time(events.time_ms)}"
 
 
@@ -208,10 +217,8 @@ def missing_event_logs(bare: Sequence[InspectedDisk]) -> Finding:
     """Report peers without a log of events, with the first as an example."""
     place = canonical_peer_path(bare[0].place)
     text = f"{pluralize(len(bare), 'peer')} without a log of events: errors, and starts on old copies, may not show"
-    advice = f"Keep all that `shardkv serve` prints, for {place.name} in {log_file(place.parent, place.name)}."
-    if not is_run_by_serve(place):
-        advice = f"If you have moved {log_file(place.parent, place.name)} away, put it back."
-    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, advice=advice)
+    advice = f"Keep all that `shardkv serve --json` prints, for {place.name} in {log_file(place.parent, place.name)}."
+    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, advice=advice if is_run_by_serve(place) else "")
 
 
 def event_logs_without_start(files: Sequence[Path]) -> Finding:
@@ -219,11 +226,7 @@ def event_logs_without_start(files: Sequence[Path]) -> Finding:
     peers = pluralize(len(files), "peer")
     text = f"{peers} whose log of events has no start: an old copy of a disk may not show. Errors in it are reported"
     evidence = tuple(f'{file} has no valid "recovered" event' for file in files)
-    advice = (
-        "If you have shortened such a file, put its beginning back. Otherwise the peer's next start adds the event, "
-        "provided that `shardkv serve` has --json."
-    )
-    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, evidence=evidence, advice=advice)
+    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, evidence=evidence)
 
 
 def event_logs_without_beginning(first_starts: Mapping[Path, int]) -> Finding:
@@ -231,8 +234,25 @@ def event_logs_without_beginning(first_starts: Mapping[Path, int]) -> Finding:
     peers = pluralize(len(first_starts), "peer")
     text = f"{peers} whose log of events lacks the earlier starts: errors and rollbacks from that time may not show"
     evidence = tuple(f"{file} begins with start number {boot}" for file, boot in first_starts.items())
-    advice = "If you have rotated or shortened such a file, put its beginning back. Rotated files are not read."
-    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, evidence=evidence, advice=advice)
+    return Finding("note", "no-log", WHOLE_CLUSTER_PLACE, text, evidence=evidence)
+
+
+def describe_event_logs(summaries: Sequence[EventLogSummary | None]) -> str:
+    """Return a sentence that says whether logs/ was read, from when on, and what cannot show otherwise. `summaries` has
+    an item for each peer."""
+    unseen = "a rollback of a whole group, or an error that ended a peer, may not show"
+    read = [events for events in summaries if events and not events.unreadable]
+    if not read:
+        return f"The peers' output (logs/NAME.jsonl) was not read, so {unseen}."
+    # A file without a start or a numbered stop has nothing to compare with the disk.
+    if not (usable := [events for events in read if events.first_ms]):
+        return "logs/ was read, but has no start (as after a rotation, or without --json), so a rollback may not show."
+    # A file that has its first start lacks nothing, however late its peer was added.
+    cut_ms = [events.first_ms for events in usable if events.late_start or events.lacks_start]
+    since = format_time(max(cut_ms, default=min(events.first_ms for events in usable)))
+    if len(usable) < len(summaries):
+        return f"logs/ covers only {len(usable)} of {len(summaries)} peers, back to {since}, so {unseen}."
+    return f"logs/ was read, but goes back only to {since}." if cut_ms else f"logs/ was read, and goes back to {since}."
 
 
 def maybe_hot_copies(signs: Mapping[str, str]) -> Finding:
@@ -243,8 +263,8 @@ def maybe_hot_copies(signs: Mapping[str, str]) -> Finding:
         "Or nothing is lost: the peer ended before it could save that, as on a full disk"
     )
     advice = (
-        "If you have newer directories, keep them. Compare the latest writes with what your clients know. "
-        "Then move these files out of logs/ while their peers are stopped."
+        "Keep any newer directories. Compare the latest writes with what your clients know. "
+        "Then stop these peers, and move their files out of logs/."
     )
     return Finding("note", "went-back", WHOLE_CLUSTER_PLACE, text, tuple(signs), tuple(signs.values()), cause, advice)
 
@@ -262,7 +282,7 @@ def all_on_stale_disks(
     advice = (
         "If you have the newer directories, keep them: add their paths to `shardkv inspect lost DIR`, which "
         "lists the lost writes. Putting them back loses what was written since. "
-        "If you have restored a backup on purpose, move these files out of logs/."
+        "If you have restored a backup on purpose, stop the peers, and move their files out of logs/."
     )
     return Finding(
         "fault", "rolled-back", group.place, text, tuple(evidence), tuple(evidence.values()), OLD_COPY_CAUSE, advice
@@ -273,7 +293,10 @@ def majority_on_stale_disks(group: ReplicaGroup, suspects: tuple[str, ...], *, i
     """Report that a majority was started on old copies."""
     doubt = UNLESS_NEW_DISKS_CAVEAT if in_doubt else ""
     text = f"most of its peers were started on old copies{doubt}: no disk shows whether acknowledged writes were lost"
-    advice = "Compare the latest writes with what your clients know. Then move these peers' files out of logs/."
+    advice = (
+        "Compare the latest writes with what your clients know. "
+        "Then move these peers' files out of logs/ while they are stopped."
+    )
     return Finding("unchecked", "went-back", group.place, text, suspects, advice=advice)
 
 

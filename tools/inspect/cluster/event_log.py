@@ -27,7 +27,7 @@ NONFATAL_TRACEBACK_PREFIXES = ("Exception ignored", "Exception in thread")
 """Python prints one of these before the traceback of an exception that does not end the process."""
 MAX_ERROR_TEXT_CHARS = 500
 _KEY_EVENT = re.compile(r'"event"\s*:\s*"(?:imported|recovered|leader|follower|error|stopped|end)"')
-"""The events that `_summarize_events` tells apart. Any other event shows only that its process was alive."""
+"""The events that `_Summarizer` tells apart. Any other event shows only that its process was alive."""
 _ESCAPED_LETTER = re.compile(r"\\u00[67]")
 """JSON's other spelling of a letter, which `_KEY_EVENT` would miss."""
 
@@ -84,7 +84,8 @@ class EventLogSummary:
     true if no event follows the last of them. `stale_starts` are the starts on old copies of the disk. `unreadable`
     says why the file could not be read. `lacks_start` is true if it was read, and has no valid "recovered" event.
     `runs` has the latest run for each number of a start. `late_start` is the number of the file's first start if
-    earlier ones are missing, and otherwise 0.
+    earlier ones are missing, and otherwise 0. `first_ms` is the time of the first start or numbered stop, or 0.
+    If `is_from_stop`, the file lacks the latest start, and `boot` and `time_ms` are those of that run's stop.
     """
 
     file: Path
@@ -98,6 +99,8 @@ class EventLogSummary:
     lacks_start: bool = False
     runs: Mapping[int, LoggedRun] = field(default_factory=dict)
     late_start: int = 0
+    first_ms: int = 0
+    is_from_stop: bool = False
 
 
 def read_event_log(directory: Path) -> EventLogSummary | None:
@@ -169,78 +172,120 @@ def _from_last_dated_event(lines: list[str]) -> list[str]:
 
 
 def _summarize_events(file: Path, lines: Iterable[str]) -> EventLogSummary:
-    """Build the summary from the `lines` of an event log. Each process logs "imported" first, and "recovered" when it
-    has read its disk."""
-    boot = term = began_ms = time_ms = alive_ms = launched_ms = launches = late_start = 0
-    dead = running = False
-    lacks_start = True
-    last_entry: list[int] = []
-    deaths: list[FatalExit] = []
-    stale_starts: list[StaleDiskStart] = []
-    runs: dict[int, LoggedRun] = {}
+    """Build the summary from the `lines` of an event log."""
+    summarizer = _Summarizer()
     tracebacks = _Tracebacks()  # since the last event
     for line in chain(lines, ['{"event": "end"}']):  # the added event reveals a traceback at the end of the file
-        event = _parse_event(line)
-        if event is None:
+        if event := _parse_event(line):
+            summarizer.add(event, tracebacks)
+            tracebacks = _Tracebacks()
+        else:
             tracebacks.add(line)
-            continue
-        kind = event["event"]
+    return summarizer.summary(file)
 
+
+class _Summarizer:
+    """What the events of one file have shown so far. Each process logs "imported" first, and "recovered" when it has
+    read its disk. The attributes without a comment are explained in `EventLogSummary` and `FatalExit`."""
+
+    def __init__(self) -> None:
+        self._boot = self._term = self._late_start = self._first_ms = self._launched_ms = 0
+        self._now_ms = 0  # the time of the latest event
+        self._boot_ms = 0  # the time of the event that `_boot` is from
+        self._alive_ms = 0  # the last time at which a process had the disk open
+        self._launches = 0  # the processes that have begun
+        self._running = False  # whether the latest process has the disk open
+        self._last_entry: list[int] = []  # what the latest start has found
+        self._dead = self._is_from_stop = False
+        self._lacks_start = True
+        self._deaths: list[FatalExit] = []
+        self._stale_starts: list[StaleDiskStart] = []
+        self._runs: dict[int, LoggedRun] = {}
+
+    def add(self, event: Row, tracebacks: _Tracebacks) -> None:
+        """Take the next event, and the `tracebacks` between it and the one before."""
+        kind = event["event"]
         # A traceback was fatal only if its process reported nothing after it. An "error" before it is the same death.
-        process_ended = kind in ("imported", "end")
-        if process_ended and not dead and tracebacks.any_fatal:
-            deaths.append(FatalExit(time_ms, tracebacks.last_error(), running, launched_ms, is_exact=False))
-            dead = True
-        tracebacks = _Tracebacks()
+        if kind in ("imported", "end") and not self._dead and tracebacks.any_fatal:
+            self._add_death(tracebacks.last_error(), is_exact=False)
 
         # The added event has no time, and a damaged line may have none.
-        time_ms = _int_field(event, "time") or time_ms
+        self._now_ms = _int_field(event, "time") or self._now_ms
         # Wrong settings end a new process before it reports "imported". That error does not belong to the process that
         # was killed before.
-        if kind == "imported" or (kind == "error" and (dead or event.get("exit") == EXIT_USAGE)):
-            launched_ms = time_ms
-            running = False
-        launches += kind == "imported"
+        if kind == "imported" or (kind == "error" and (self._dead or event.get("exit") == EXIT_USAGE)):
+            self._launched_ms = self._now_ms
+            self._running = False
+        self._launches += kind == "imported"
         if kind == "recovered":
-            previous_last_entry = last_entry
-            last_entry = _int_list_field(event, "last")
-            if older := _stale_disk_evidence(event, boot, term):
-                stale_starts.append(StaleDiskStart(alive_ms, time_ms, older, ahead=last_entry > previous_last_entry))
-            boot = _int_field(event, "boot")
-            term = _int_field(event, "term")
-            began_ms = time_ms
-            # Each earlier process in the file may have counted its start, and ended before it could log it.
-            if not runs and boot > max(launches, 1):
-                late_start = boot
-            runs[boot] = LoggedRun(time_ms)
-            running = True
-            # A kvsrv has no number. Anything else was rewritten by another tool, and cannot be compared with the disk.
-            lacks_start &= not isinstance(event.get("boot"), int | None)
+            self._add_start(event)
         elif kind == "leader":
             # A peer stores its term before it leads, so its next start must find at least this one.
-            term = _int_field(event, "term")
-        elif kind == "follower" and running:
-            runs[boot] = LoggedRun(time_ms, _int_field(event, "term"))
-        elif kind == "stopped" and running:  # a process that waits for its first disk can be stopped too
-            runs[boot] = LoggedRun(time_ms, runs[boot].term, has_stopped=True)
+            self._term = _int_field(event, "term")
+        elif kind == "follower" and self._running:
+            self._runs[self._boot] = LoggedRun(self._now_ms, _int_field(event, "term"))
+        elif kind == "stopped":
+            self._add_stop(_int_field(event, "boot"))
         elif kind == "error":
-            deaths.append(
-                FatalExit(
-                    time_ms, _truncate_to_printable_line(str(event.get("text"))), running, launched_ms, is_exact=True
-                )
-            )
+            self._add_death(_truncate_to_printable_line(str(event.get("text"))), is_exact=True)
 
-        # `alive_ms` is the last time at which a process had the disk open.
-        if running:
-            alive_ms = time_ms
+        if self._running:
+            self._alive_ms = self._now_ms
         if kind in ("error", "stopped"):
-            running = False
+            self._running = False
         # The added event does not show that the peer is alive.
         if kind != "end":
-            dead = kind == "error"
-    return EventLogSummary(
-        file, boot, term, began_ms, tuple(deaths), dead, tuple(stale_starts), "", lacks_start, runs, late_start
-    )
+            self._dead = kind == "error"
+
+    def _add_death(self, why: str, *, is_exact: bool) -> None:
+        self._deaths.append(FatalExit(self._now_ms, why, self._running, self._launched_ms, is_exact))
+        self._dead = True
+
+    def _add_start(self, event: Row) -> None:
+        boot, last_entry = _int_field(event, "boot"), _int_list_field(event, "last")
+        if older := _stale_disk_evidence(event, self._boot, self._term):
+            # Without the previous start, nothing says where the log ended then.
+            ahead = self._is_from_stop or last_entry > self._last_entry
+            self._stale_starts.append(StaleDiskStart(self._alive_ms, self._now_ms, older, ahead))
+        # Each earlier process in the file may have counted its start, and ended before it could log it.
+        if self._lacks_start and boot > max(self._launches, 1):
+            self._late_start = boot
+        # A kvsrv has no number. Anything else was rewritten by another tool, and cannot be compared with the disk.
+        self._lacks_start &= not isinstance(event.get("boot"), int | None)
+        self._term, self._last_entry = _int_field(event, "term"), last_entry
+        self._begin_run(boot, is_from_stop=False)
+
+    def _add_stop(self, boot: int) -> None:
+        """Take a stop. `boot` is 0 for a kvsrv, for a release up to 1.2.0, and if the process had no disk yet."""
+        if boot and boot != self._boot:  # the run's start is missing, as after a rotation
+            if self._boot:  # a term that was logged so far may be from an earlier disk
+                self._term = 0
+            self._begin_run(boot, is_from_stop=True)
+        if self._running:
+            self._runs[self._boot] = LoggedRun(self._now_ms, self._runs[self._boot].term, has_stopped=True)
+
+    def _begin_run(self, boot: int, *, is_from_stop: bool) -> None:
+        self._boot, self._boot_ms, self._is_from_stop = boot, self._now_ms, is_from_stop
+        self._first_ms = self._first_ms or self._now_ms
+        self._runs[boot] = LoggedRun(self._now_ms)
+        self._running = True
+
+    def summary(self, file: Path) -> EventLogSummary:
+        """Return the summary of the events so far."""
+        return EventLogSummary(
+            file,
+            self._boot,
+            self._term,
+            self._boot_ms,
+            tuple(self._deaths),
+            self._dead,
+            tuple(self._stale_starts),
+            lacks_start=self._lacks_start,
+            runs=self._runs,
+            late_start=self._late_start,
+            first_ms=self._first_ms,
+            is_from_stop=self._is_from_stop,
+        )
 
 
 class _Tracebacks:
@@ -290,6 +335,7 @@ def _stale_disk_evidence(start: Row, boot: int, term: int) -> str:
 
 
 def _parse_event(line: str) -> Row | None:
+    line = line.lstrip("\0")  # see `MAX_LINE_CHARS`
     if not line.lstrip().startswith("{"):  # plain text, which `json` takes much longer to reject
         return None
     with suppress(ValueError, RecursionError):  # the second is for deeply nested brackets

@@ -3,6 +3,7 @@
 For a terminal:
 
     verdict_text    formats a verdict as text, which the page uses too
+    finding_blocks  joins the findings that share their cause and advice
     timeline_text   lists the events
     stats_text      lays out `inspect log --stats`
 

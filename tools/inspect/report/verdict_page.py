@@ -32,6 +32,7 @@ from shardkv.tools.inspect.messages.progress import no_progress
 from shardkv.tools.inspect.report.call_effects import join_calls_with_logs
 from shardkv.tools.inspect.report.calls_page import page_with_calls
 from shardkv.tools.inspect.report.failed_test_page import failure_moment
+from shardkv.tools.inspect.report.finding_blocks import finding_blocks, finding_title
 from shardkv.tools.inspect.report.incident_cards import CardBuilder
 from shardkv.tools.inspect.report.log_browser import log_browser
 from shardkv.tools.inspect.report.log_excerpt import read_excerpt
@@ -41,7 +42,6 @@ from shardkv.tools.inspect.report.verdict_text import (
     SEVERITY_LABELS,
     describe_coverage,
     finding_details,
-    finding_title,
     headline,
     peer_table_row,
     peers_in_table_order,
@@ -130,7 +130,8 @@ class VerdictWithMassWrites:
                 list(finding_details(one)),
                 one.severity == "fault",
             )
-            for one in verdict.findings
+            for block in finding_blocks(verdict)
+            for one in block
         ]
         words, bad = short_headline(verdict)
         return replace(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Sequence
-from pathlib import Path
 
 from shardkv.places import parse_peer_name
 from shardkv.tools.common.words import join_words, pluralize
-from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, InspectedPeer, Verdict
+from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Verdict
 from shardkv.tools.inspect.checks.incident import MASS_WRITE_KINDS, Incident, MassWriteIncident, distinct_incidents
+from shardkv.tools.inspect.report.finding_blocks import are_all_peers_old, finding_blocks, finding_title
 from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 PEER_TABLE_COLUMNS = ("peer", "state", "term", "last entry", "committed")
@@ -61,11 +61,7 @@ def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
     # Only damage in past/ gets here. Anything else that is unreadable makes the result partial or faulty.
     if "unreadable" in kinds:
         return "Fine: the logs and states that were read show no loss. Some of the recent past is unreadable."
-    # Not everything was seen: the cluster's directory has further folders with peers, or a peer's log of events is
-    # missing.
-    if "not-read" in kinds or "no-log" in kinds:
-        return "Fine: the disks that were read show no loss."
-    return "Fine: everything was seen and checked, and the disks show no loss."
+    return "Fine: the disks that were read show no loss."
 
 
 def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
@@ -81,8 +77,8 @@ def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
 
 
 def describe_coverage(verdict: Verdict) -> str:
-    """Return sentences that say which peers were read, how far their journals reach, and which of their entries were
-    not compared."""
+    """Return sentences that say which peers were read, how far logs/ and their journals reach, and which of their
+    entries were not compared."""
     # A place that could not be read has no group.
     read = [peer for peer in verdict.peers if peer.gid is not None]
     # A folder of `shardkv.open` has neither a cluster nor a log (`last`). Several folders are counted like peers.
@@ -100,7 +96,7 @@ def describe_coverage(verdict: Verdict) -> str:
         text += f", cluster {verdict.cluster[:8]}"
     if verdict.configuration is not None:  # only a controller's disk records it
         text += f". Configuration {verdict.configuration} is in force"
-    return " ".join(filter(None, [f"{text}.", verdict.trimmed, *(f"In {gap}." for gap in verdict.gaps)]))
+    return " ".join(filter(None, [f"{text}.", verdict.logs, verdict.trimmed, *(f"In {gap}." for gap in verdict.gaps)]))
 
 
 def _count_peers(disks: Iterable[InspectedPeer], verdict: Verdict) -> int:
@@ -124,20 +120,6 @@ def peer_table_row(peer: InspectedPeer, verdict: Verdict) -> tuple[str, ...]:
         state += ", suspect"
     numbers = (peer.term, peer.last and format_position(peer.last), peer.committed)
     return peer.name, state, *("-" if number is None else str(number) for number in numbers)
-
-
-def finding_title(found: Finding, verdict: Verdict) -> str:
-    """Return the text of the finding `found`, prefixed with the peer, group or directory that it concerns. There is no
-    prefix if the text begins with its place, or if it is about the whole cluster."""
-    names = {peer.place: peer.name for peer in verdict.peers}
-    # A missing directory may not be among the peers, but its name is the peer's.
-    place = names.get(found.place) or (Path(found.place).name if found.kind == "missing" else found.place)
-    # `WHOLE_CLUSTER_PLACE` is the place of a finding about no single peer or group.
-    return (
-        found.text
-        if found.text.startswith(found.place) or found.place == WHOLE_CLUSTER_PLACE
-        else f"{place}: {found.text}"
-    )
 
 
 def finding_details(found: Finding) -> Iterator[tuple[str, str]]:
@@ -214,22 +196,30 @@ def unrecorded_outage_caveat(verdict: Verdict) -> list[str]:
 def verdict_lines(verdict: Verdict, further: str | None = None, caveats: Iterable[str] = ()) -> Iterator[str]:
     """Yield the whole verdict as lines for a terminal. If mass writes were not searched for, `further` is the command
     to suggest for that. Otherwise `caveats` say what the search does not cover."""
+    # If all disks are old, their incidents and positions are those of the copy, and would push the advice off the screen.
+    is_brief = further is not None and are_all_peers_old(verdict)
     yield headline(verdict)
-    yield from _incident_lines(verdict)
+    if not is_brief:
+        yield from _incident_lines(verdict)
     yield from unrecorded_outage_caveat(verdict)
-    if further:
+    if is_brief:
+        yield "--html FILE adds each peer's evidence, the incidents, and the lesser notes."
+    elif further:
         yield f"Not looked for: mass deletes and overwriting loads. `{further}` finds them."
     yield from caveats
     needs_space = True
-    for finding in verdict.findings:
-        its_details = list(finding_details(finding))
-        if needs_space or its_details:  # only one-line findings are printed without a blank line between them
+    for block in finding_blocks(verdict, is_brief=is_brief):
+        has_details = any(any(finding_details(finding)) for finding in block)
+        if needs_space or has_details:  # only one-line findings are printed without a blank line between them
             yield ""
-        yield f"{SEVERITY_LABELS[finding.severity]}  {finding_title(finding, verdict)}"
-        yield from (f"  {word + ':':<14}{text}" for word, text in its_details)
-        needs_space = bool(its_details)
+        for finding in block:
+            yield f"{SEVERITY_LABELS[finding.severity]}  {finding_title(finding, verdict)}"
+            yield from (f"  {word + ':':<14}{text}" for word, text in finding_details(finding))
+        needs_space = has_details
     yield ""
     yield describe_coverage(verdict)
+    if is_brief:
+        return
     # None means that no journal was read. "0 crashes" would then claim too much.
     if any(peer.crashes is not None for peer in verdict.peers):
         yield _format_crash_counts(verdict)

@@ -13,7 +13,7 @@ from typing import get_args
 
 from shardkv.places import InitialDataSource, parse_peer_name
 from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
-from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, shard_check
+from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, peer_findings, shard_check
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
 from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Severity, Verdict, VerdictResult
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
@@ -263,6 +263,7 @@ def _make_verdict(inputs: _CheckInputs, findings: Sequence[Finding]) -> Verdict:
     findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
     worst = findings[0].severity if findings else "note"
     results: dict[Severity, VerdictResult] = {"fault": "faulty", "unchecked": "partial", "note": "fine"}
+    peers = [disk for disk in inputs.disks if disk.owner and disk.owner.cluster != EMBEDDED_STORE_CLUSTER_ID]
     return Verdict(
         result=results[worst],
         cluster=None if inputs.members.cluster == EMBEDDED_STORE_CLUSTER_ID else inputs.members.cluster,
@@ -274,6 +275,7 @@ def _make_verdict(inputs: _CheckInputs, findings: Sequence[Finding]) -> Verdict:
         trimmed=describe_full_journals(
             (disk.label, [line.time_ms for line in disk.facts.journal]) for disk in inputs.all_disks if disk.facts
         ),
+        logs=peer_findings.describe_event_logs([inputs.event_logs[disk.place] for disk in peers]) if peers else "",
     )
 
 

@@ -420,9 +420,9 @@ def test_no_disk_speaks_for_keys_that_it_does_not_serve(used_disks) -> None:
 
 
 def test_a_cluster_with_a_corrupt_past_is_not_called_wholly_checked(used_disks) -> None:
-    assert "everything was seen" in run(used_disks.folder)[1]
+    assert run(used_disks.folder)[1].startswith("Fine: the disks that were read show no loss.\n")
     min(used_disks.folder.glob("server-1-1/past/*")).write_bytes(bytes(100))
     code, out, _ = run(used_disks.folder)
-    assert code == 0 and "everything was seen" not in out and "1 corrupt file" in out
+    assert code == 0 and "Some of the recent past is unreadable." in out and "1 corrupt file" in out
     run(used_disks.folder, "--html", page := used_disks.folder.parent / "page.html")
     assert "Some history is unreadable" in page.read_text()

@@ -110,7 +110,7 @@ def test_a_peer_of_serve_whose_commit_has_failed_is_started_again(site: AdviceCl
     assert "a commit to log/ failed" in died.text and "crashed" not in {one.kind for one in notes}
     site.follow_advice("died")
     assert site.keys_with(b"old") == KEYS
-    assert "everything was seen" not in headline(site.verdict(lost={}))
+    assert "was not read" in site.verdict(lost={}).logs
     for name in site.served:
         file = Path(re.search(rf"for {name} in (\S+)\.$", site.findings_of("no-log")[0].advice)[1])
         file.parent.mkdir(exist_ok=True)

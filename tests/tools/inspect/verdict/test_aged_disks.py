@@ -47,8 +47,8 @@ def test_a_healthy_cluster_with_a_trimmed_journal_is_fine_and_the_verdict_says_h
 ) -> None:
     write_restarted_peer(tmp_path, MAX_JOURNAL_LINES + 2000)
     code, out, _ = run(tmp_path, "--html", tmp_path / "page.html")
-    assert code == 0 and out.startswith("Fine: everything was seen")
-    assert f"is in force. {TRIMMED}\nWhat is left of the journals records 4 crashes: 4 of server-1-0.\n" in out
+    assert code == 0 and out.startswith("Fine: the disks that were read show no loss.")
+    assert f"may not show. {TRIMMED}\nWhat is left of the journals records 4 crashes: 4 of server-1-0.\n" in out
     assert TRIMMED in (tmp_path / "page.html").read_text()
     code, out, err = run(tmp_path, "--json")
     assert (code, err) == (0, f"{TRIMMED}\n") and "trimmed" not in out and not json.loads(out)["findings"]

@@ -327,7 +327,7 @@ def test_a_log_of_events_without_a_start_gets_a_note_and_its_errors_are_reported
 ) -> None:
     write_group(tmp_path, [(10, Put(b"key", b"value"))], [()] * 3)
     write_event_log(tmp_path, "server-1-0", start_event(0, 1))
-    assert run(tmp_path)[1].startswith("Fine: everything was seen")
+    assert run(tmp_path)[1].startswith("Fine: the disks that were read show no loss.")
     write_event_log(tmp_path, "server-1-0")
     write_event_log(tmp_path, "server-1-1", {"event": "error" if has_died else "trouble", "text": "no space"})
     (note,) = (found for found in judge([tmp_path]).findings if found.kind == "no-log")
