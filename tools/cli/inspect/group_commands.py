@@ -103,7 +103,7 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
             fail("give exactly two backups, and neither --group nor --merge", EXIT_USAGE)
         sys.exit(diff_backups(directories[0], directories[1], as_json))
     history, worst = _read_group_logs_for_diff(expand_to_peers(directories), gid)
-    group, faults = compare_group(list(history.places.values()))
+    group, faults, doubts = compare_group(list(history.places.values()))
     found, merged, done = compare_logs(history, group.commitment)
     lines = map(_range_line, found)
     print_rows((with_old_keys("diff", asdict(one)) for one in found), as_json, lambda _: next(lines))
@@ -115,6 +115,8 @@ def diff(directories: list[Path], gid: int | None, merge: bool, as_json: bool) -
     done.not_compared = [peer_name(group.gid, peer) for peer in sorted(group.voters) if peer not in there]
     print_rows([{**asdict(one), "merge": True} for one in merged if merge], as_json, _merged_log_range_line)
     print_rows([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_diff_summary_lines(done, history)))
+    for doubt in doubts:
+        click.echo(escape_unprintable(doubt), err=as_json)
     sys.exit(max(worst, EXIT_NEGATIVE if done.fatal or done.copies else 0))
 
 

@@ -158,14 +158,16 @@ def verify(directories: list[Path], as_json: bool) -> None:
     Examples: shardkv inspect verify shardkv-data
               shardkv inspect verify monday.backup
     --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong. Unlike the text, it omits
-    what could not be checked; `shardkv inspect DIR --json` has that. A corrupt recent past causes a warning.
+    what could not be checked; `shardkv inspect DIR --json` has that. A corrupt recent past causes a warning, and so
+    does a group that may have gone back in time.
     """
     # A backup or export is checked by itself. All other places are checked together, and against each other.
     files = [path for path in directories if path.is_file()]
     reports = [_verify_file(file) for file in files]
+    doubts: list[str] = []
     if others := [path for path in directories if path not in files]:
         with open_progress_bar("checking") as progress:
-            rows, gaps = verify_places(others, progress)
+            rows, gaps, doubts = verify_places(others, progress)
         reports += rows
         for gap in gaps:
             click.echo(gap, err=True)
@@ -174,7 +176,9 @@ def verify(directories: list[Path], as_json: bool) -> None:
     if as_json:
         _show_as_json(reports, listed)
     else:
-        _show_as_text(reports, listed, has_faults=has_faults)
+        _show_as_text(reports, listed, is_doubted=has_faults or bool(doubts))
+    for doubt in doubts:
+        click.echo(escape_unprintable(doubt), err=as_json)
     # A place that could not even be opened leaves the check incomplete, which outranks any damage that was found.
     if not all(report["opened"] for report in reports):
         sys.exit(EXIT_UNREACHABLE)
@@ -200,12 +204,12 @@ def _show_as_json(reports: list[Row], listed: list[Row]) -> None:
                 click.echo(f"{report['place']}: {text}", err=True)
 
 
-def _show_as_text(reports: list[Row], listed: list[Row], *, has_faults: bool) -> None:
+def _show_as_text(reports: list[Row], listed: list[Row], *, is_doubted: bool) -> None:
     """Print the findings of the `listed` places, and then all that was not checked."""
     unchecked = [f"{report['place']}: {text}" for report in reports for text in report["unchecked"]]
     for report in listed:
         # A plain "fine" would also vouch for how the place fits the others.
-        fine = "fine by itself" if has_faults or unchecked else report.get("fine", "fine")
+        fine = "fine by itself" if is_doubted or unchecked else report.get("fine", "fine")
         for finding in report["findings"] or [fine]:
             # Some findings, such as the text of an `OSError`, name their place already.
             click.echo(finding if report["place"] in finding else f"{report['place']}: {finding}")

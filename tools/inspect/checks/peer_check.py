@@ -381,21 +381,11 @@ def _ended_uncleanly(log: PeerLog) -> bool:
     return bool(log.facts.journal) and not log.facts.running and log.facts.journal[-1].name != "stop"
 
 
-def _has_logged_stop(log: PeerLog, events: EventLogSummary | None) -> bool:
-    run = events.runs.get(log.facts.boot) if events else None
-    # A stop from before the journal's last line was on an earlier disk.
-    return run is not None and run.has_stopped and all(line.time_ms <= run.time_ms for line in log.facts.journal[-1:])
-
-
 def crash_notes(
-    groups: Iterable[ReplicaGroup],
-    places: int,
-    runs: Mapping[Path, Sequence[PeerRun]],
-    event_logs: Mapping[Path, EventLogSummary | None],
+    groups: Iterable[ReplicaGroup], places: int, runs: Mapping[Path, Sequence[PeerRun]]
 ) -> Iterator[Finding]:
     """Report the peers whose last run has crashed. `event_log_findings` reports those that ended with an error."""
-    logs = (log for group in groups for log in group.logs if not _has_logged_stop(log, event_logs[log.disk.place]))
-    last_runs = (run for log in logs for run in runs[log.disk.place][-1:])
+    last_runs = (run for group in groups for log in group.logs for run in runs[log.disk.place][-1:])
     crashed = [run.disk.name for run in last_runs if run.has_crashed and not run.error]
     if crashed:
         yield peer_findings.crashed_peers_note(crashed, places)

@@ -165,7 +165,7 @@ def _incident_lines(verdict: Verdict) -> Iterator[str]:
     for one in listed:
         when = ""
         if one.since_ms:
-            when = f", from {format_time(one.since_ms)}{' or earlier' * bool(one.doubt)}"
+            when = f", from {format_time(one.since_ms)}{' or earlier' * one.may_have_begun_earlier}"
         elif one.earliest_ms:
             when = f", {'the last one ' * (one.kind == 'ended-together')}after {format_time(one.earliest_ms)}"
         yield f"incident  {one.title}{when}"

@@ -15,6 +15,7 @@ from shardkv.places import InitialDataSource, parse_peer_name
 from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, peer_findings, shard_check
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
+from shardkv.tools.inspect.checks.doubts import maybe_old_doubts
 from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Severity, Verdict, VerdictResult
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
@@ -65,13 +66,8 @@ def judge(paths: Iterable[Path], progress: ProgressCallback = lambda done, total
 
     Anything that cannot be read becomes a finding, not an exception.
     """
-    return _judge_scope(discover_peers(paths), progress)[0]
-
-
-def _judge_scope(scope: InspectScope, progress: ProgressCallback) -> tuple[Verdict, list[InspectedDisk]]:
-    """Run all checks on `scope`. Return the verdict, and the disks that are neither old nor retired."""
-    inputs = _read_inputs(scope, progress)
-    return _make_verdict(inputs, _run_checks(inputs)), inputs.disks
+    inputs = _read_inputs(discover_peers(paths), progress)
+    return _make_verdict(inputs, _run_checks(inputs))
 
 
 def _run_checks(inputs: _CheckInputs) -> list[Finding]:
@@ -115,7 +111,7 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     findings = _with_next_steps(inputs, findings)
 
     # 5. Add the notes on which no check depends.
-    findings += peer_check.crash_notes(inputs.groups, len(inputs.disks), inputs.runs, inputs.event_logs)
+    findings += peer_check.crash_notes(inputs.groups, len(inputs.disks), inputs.runs)
     findings += _benign_peer_notes(inputs, mismatches)
     findings += (finding for finding in about_old_disks if finding.kind == "set-aside")
     findings += peer_check.missing_event_log_findings(inputs.disks, inputs.event_logs)
@@ -327,9 +323,9 @@ def _inspected_peer(disk: InspectedDisk, inputs: _CheckInputs) -> InspectedPeer:
 # --- for diff and verify ----------------------------------------------------------------------------------------------
 
 
-def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
-    """Read the peers of one group at `places`. Return the group, and the faults between its peers that can be found
-    without comparing every record."""
+def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding], list[str]]:
+    """Read the peers of one group at `places`. Return the group, the faults between its peers that can be found without
+    comparing every record, and a sentence if they may be old copies."""
     event_logs = {place: read_event_log(place) for place in places}
     disks = read_disk_facts(places)
     event_logs = drop_false_stale_starts(event_logs, disks)
@@ -341,19 +337,22 @@ def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
     rollbacks = [
         fault for fault in _event_log_findings(disks, [group], event_logs, faults) if fault.kind == "rolled-back"
     ]
-    return group, faults + rollbacks
+    return group, faults + rollbacks, [doubt.sentence for doubt in maybe_old_doubts(group, event_logs)]
 
 
 def verify_places(
     paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None
-) -> tuple[list[Row], tuple[str, ...]]:
-    """Run all checks on `paths`, and return the result for `verify`: a row for each place, and `Verdict.gaps`.
+) -> tuple[list[Row], tuple[str, ...], list[str]]:
+    """Run all checks on `paths`, and return the result for `verify`: a row for each place, `Verdict.gaps`, and a
+    sentence for each group whose disks may be old copies.
 
     There is a row {place, findings, opened, unchecked} for each place that was read (except old disks and those of
     retired groups), then for each other place with a finding that `verify` reports. `findings` are the texts of all
     damage and of all losses. `opened` is false if there was nothing to read.
     """
-    verdict, disks = _judge_scope(discover_peers(paths), progress)
+    inputs = _read_inputs(discover_peers(paths), progress)
+    verdict, disks = _make_verdict(inputs, _run_checks(inputs)), inputs.disks
+    doubts = [doubt.sentence for group in inputs.groups for doubt in maybe_old_doubts(group, inputs.event_logs)]
     rows: dict[str, Row] = {
         str(disk.place): {"findings": list(disk.problems), "opened": disk.opened, "unchecked": []} for disk in disks
     }
@@ -365,7 +364,7 @@ def verify_places(
             # exit as if it could not reach the place, and not with the code for a fault.
             row = rows.setdefault(finding.place, {"findings": [], "opened": True, "unchecked": []})
             row["findings" if finding.severity == "fault" else "unchecked"].append(finding.text)
-    return [{"place": place, **row} for place, row in rows.items()], verdict.gaps
+    return [{"place": place, **row} for place, row in rows.items()], verdict.gaps, doubts
 
 
 def _is_reported_by_verify(finding: Finding) -> bool:

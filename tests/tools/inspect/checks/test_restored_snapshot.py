@@ -50,6 +50,8 @@ def without_limits(out: str) -> list[object]:
 @pytest.mark.parametrize(
     "words",
     [
+        "inspect verify DIR",
+        "inspect diff DIR --group 1",
         "inspect lost DIR",
         "inspect history DIR",
         "inspect history DIR key",

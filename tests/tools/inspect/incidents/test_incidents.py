@@ -157,7 +157,8 @@ def test_an_outage_needs_evidence(tmp_path, name):
 def test_the_restart_after_a_power_cut_is_not_called_the_beginning_of_the_outage(tmp_path):
     start = journal_record(20_000, "start", 2, boot=2)
     journals = [[*LEADS, start, *BACK[1:]], [*FOLLOWS, start, *WINS_AGAIN], [*FOLLOWS, start, *BACK[1:]]]
-    run(write_group(tmp_path, (), journals), "--html", tmp_path / "page.html")
+    out = run(write_group(tmp_path, (), journals), "--html", tmp_path / "page.html")[1]
+    assert "down for at least 10.0 s, and up to 30.5 s, from 2023-11-14 22:13:40.000 or earlier" in out
     page = (tmp_path / "page.html").read_text()
     assert "22:13:40 or earlier" in page and "Earliest start" in page
 
