@@ -90,6 +90,8 @@ class ServerHandshake:
         first_bytes = await raw.socket.recv(SNI_SEARCH_BYTES, MSG_PEEK)
         if first_bytes.startswith(TLS_HANDSHAKE_FIRST_BYTE):
             return await self._begin_tls(raw, pending, token_id_from_sni(first_bytes))
+        if not first_bytes:  # a caller that has left without a byte, such as a health check, says nothing about TLS
+            return raw
         if self.encrypt:
             await raw.send_all(
                 Welcome(HandshakeStatus.DENIED, "this cluster wants TLS: put `tls:` before the token").encode()

@@ -217,6 +217,21 @@ async def test_other_machines_must_encrypt(monkeypatch: pytest.MonkeyPatch) -> N
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("encrypt", [None, True])
+async def test_a_caller_that_leaves_without_a_byte_is_not_said_to_lack_tls(monkeypatch, encrypt) -> None:
+    monkeypatch.setattr(server_handshake, "is_loopback_connection", lambda stream: False)
+    troubles: list[str] = []
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            strict = server(certificate("server"), encrypt=encrypt, troubles=troubles)
+            async with await trio.open_tcp_stream(*await nursery.start(strict.serve, ("127.0.0.1", 0))) as stream:
+                await stream.send_eof()
+                assert await stream.receive_some() == b""
+            await trio.testing.wait_all_tasks_blocked()
+            assert troubles == []
+            nursery.cancel_scope.cancel()
+
+
 def authority(folder: Path) -> tuple[Path, Path, Path]:
     """Write the files of `shardkv init` for one server. Returns its certificate, its key, and the authority."""
     folder.mkdir(exist_ok=True)
