@@ -54,6 +54,8 @@ from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 
 CHECK_TIMEOUT_S = 60.0
 """The timeout for an external command that checks one state. A check that takes longer counts as a failure."""
+CHECK_ROOM_BYTES = 64 << 20
+"""The room in /dev/shm that each job needs for what its check writes. A container has no more than this by default."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,22 +125,28 @@ class CheckerPool:
             raise self.failed
 
 
-def ram_temp_folder_or_none() -> str | None:
-    """Return "/dev/shm" if it is writable, or else None for the default temporary folder.
+def ram_temp_folder_or_none(needed_bytes: int) -> str | None:
+    """Return "/dev/shm" if it is writable and has more than `needed_bytes` free, or else None for the default temporary
+    folder.
 
     Crash states are written there because the fsyncs of a recovery cost nothing in memory.
     """
     memory = Path("/dev/shm")
-    return str(memory) if memory.is_dir() and os.access(memory, os.W_OK) else None
+    is_writable = memory.is_dir() and os.access(memory, os.W_OK)
+    return str(memory) if is_writable and shutil.disk_usage(memory).free > needed_bytes else None
 
 
 @contextmanager
-def open_checker_pool(make_check: Callable[[], StateChecker], name: str, jobs: int) -> Iterator[CheckerPool]:
+def open_checker_pool(
+    make_check: Callable[[], StateChecker], name: str, jobs: int, state_bytes: int = 0
+) -> Iterator[CheckerPool]:
     """Yield a `CheckerPool` with `jobs` workers, and wait for all queued checks at the end of the block.
 
     Each state is written to a temporary folder called `name`, which is the name of the recorded directory.
+    `state_bytes` is the most data that a state can have.
     """
-    with tempfile.TemporaryDirectory(prefix="powercut-", dir=ram_temp_folder_or_none()) as folder:
+    parent = ram_temp_folder_or_none(jobs * (state_bytes + CHECK_ROOM_BYTES))
+    with tempfile.TemporaryDirectory(prefix="powercut-", dir=parent) as folder:
         pool = CheckerPool(make_check, Path(folder), name, jobs)
         try:
             yield pool
@@ -442,7 +450,9 @@ def run_campaign(
     seen: set[tuple[str, str]] = set()
     contents: set[str] = set()
     cuts: set[int] = set()
-    with open_checker_pool(recorded.make_check, recording.root, jobs) as pool:
+    actions = (step.action for step in recording.steps if step.moment is BEGIN)
+    written_bytes = sum(len(action.data) for action in actions if isinstance(action, Write))
+    with open_checker_pool(recorded.make_check, recording.root, jobs, written_bytes) as pool:
         for left in (iter(plan), iter(rest)):
             while (every or len(contents) < states) and (batch := list(islice(left, max(64, states - len(contents))))):
                 work = _CrashStateBuildPass(recording, recorded.make_tracker(), seed, report, keep, pool)

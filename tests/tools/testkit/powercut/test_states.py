@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+from types import SimpleNamespace
+
 import pytest
 
 from shardkv.tools.testkit.powercut.campaign import (
+    CHECK_ROOM_BYTES,
     LOSSLESS_STATES_PER_ROUND,
     CrashStateId,
     RecordedProgram,
@@ -192,3 +197,16 @@ def test_a_small_sample_cuts_a_large_append_short_and_the_lengths_are_bounded() 
 
 def test_sectors_beyond_the_end_of_a_file_do_not_use_up_the_limit() -> None:
     assert max(cuts_covering_all_crash_states(appending(8).recording(), 1000).values()) == 2**9 - 1
+
+
+@pytest.mark.linux("/dev/shm")
+@pytest.mark.parametrize(
+    ("jobs", "spare_bytes", "is_in_memory"), [(1, SECTOR, False), (1, 1 << 20, True), (2, 1 << 20, False)]
+)
+def test_states_go_to_dev_shm_only_if_it_has_room_for_all_jobs(monkeypatch, tmp_path, jobs, spare_bytes, is_in_memory):
+    roots = []
+    check = SimpleNamespace(find_problems=lambda root, owed: roots.append(root) or [], close=int)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=CHECK_ROOM_BYTES + spare_bytes))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    run_campaign(RecordedProgram("saver", 1, saver(), OutputTracker, lambda: check), seed=1, states=1, jobs=jobs)
+    assert {root.is_relative_to(tmp_path) for root in roots} == {not is_in_memory}
