@@ -67,6 +67,19 @@ def test_all_peers_come_to_the_same_members_and_an_option_overrides_its_variable
     assert settings_from_options({"incarnations": "7, 8,9", "peer": "1"}, variables, "kv-0")[0].incarnation == 8
 
 
+@pytest.mark.parametrize("text", ['"/volume/data"', " '/volume/data'"])
+def test_a_quoted_data_path_is_refused_unless_the_data_is_there(variables, tmp_path, monkeypatch, text) -> None:
+    monkeypatch.chdir(tmp_path)
+    variables["SHARDKV_DATA"], directory = text, tmp_path / text.strip()
+    for made in (tmp_path, directory):
+        made.mkdir(parents=True, exist_ok=True)
+        with pytest.raises(SettingsError, match=r"SHARDKV_DATA\): begins with a quote.*: remove the quotes"):
+            settings_from_options({}, variables, "kv-0")
+    (directory / "log").mkdir()
+    settings, warnings = settings_from_options({}, variables, "kv-0")
+    assert settings.directory == directory.resolve() and "begins with a quote" in warnings[-1]
+
+
 def test_the_limits_of_the_page_are_accepted(variables) -> None:
     (text,) = re.findall(r"`(connections_max=.*?)`", (ROOT / "docs/reference/settings.md").read_text())
     assert settings_from_options({}, variables | {"SHARDKV_LIMITS": text}, "kv-0")[0].limits["clients_max"] == 4096

@@ -17,6 +17,7 @@ from typing import Any
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, parse_address
+from shardkv.store.directory import list_non_ignored_names
 from shardkv.tools.cluster.files.peer_file import build_peer_settings
 from shardkv.tools.cluster.files.setting_table import (
     BOOLEAN_KIND,
@@ -70,8 +71,8 @@ def settings_from_options(
     given: Mapping[str, str], variables: Mapping[str, str], host_name: str
 ) -> tuple[PeerSettings, list[str]]:
     """Build a peer's settings from command-line options and environment `variables`, and return them with warnings
-    about the secret files' permissions. `given` has the options by key, and overrides the variables. An empty text
-    counts as unset. Raises `SettingsError`."""
+    about the secret files' permissions and the data directory. `given` has the options by key, and overrides the
+    variables. An empty text counts as unset. Raises `SettingsError`."""
     found = _OptionTable(Path("options"), {})
     texts = {
         row.key: given.get(row.key, variables.get(env_var_name(row.key), ""))
@@ -102,7 +103,21 @@ def settings_from_options(
     settings = build_peer_settings(
         found, {**values, "admin": admin.verifier}, peers, dict(zip(peers, incarnations, strict=True))
     )
-    return settings, [permission_warning(file, WORLD_READABLE_BIT) for file in (secret_file, admin_file)]
+    warnings = [permission_warning(file, WORLD_READABLE_BIT) for file in (secret_file, admin_file)]
+    if texts["data"].lstrip().startswith(("'", '"')):
+        warnings.append(_refuse_or_warn_of_quotes(found, settings.directory))
+    return settings, warnings
+
+
+def _refuse_or_warn_of_quotes(found: _OptionTable, directory: Path) -> str:
+    """Raise `SettingsError` for a data `directory` whose path was given in quotes, unless the peer already has its data
+    there. Then return a warning. `docker run --env-file` keeps quotes, so the path is relative and misses the volume."""
+    why = f"begins with a quote, which counts as part of the path, so it means {directory}"
+    with as_settings_errors(directory):
+        has_data = directory.is_dir() and bool(list_non_ignored_names(directory))
+    if not has_data:
+        raise found.key_error("data", f"{why}: remove the quotes")
+    return str(found.key_error("data", f"{why}: stop the peer, move its data where you meant, and remove the quotes"))
 
 
 def _parse_peer_list(found: _OptionTable, text: str, addresses: Sequence[str]) -> dict[int, Address]:
