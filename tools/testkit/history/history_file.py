@@ -25,11 +25,14 @@ from shardkv.tools.testkit.history.history import (
 from shardkv.tools.testkit.history.jepsen import EventConverter
 from shardkv.tools.testkit.history.models import is_built_in_model
 from shardkv.tools.testkit.history.search import Model
-from shardkv.user_files import text_lines
+from shardkv.user_files import _decoded_chunks, text_lines
 
 MAX_HISTORY_BYTES = 1 << 30
 """The maximum size of a history file, both before and after decompression."""
 TOO_LARGE_MESSAGE = "a history has at most 1 GiB: divide it by keys"
+JEPSEN_TABLE_MESSAGE = "line 1: this is Jepsen's table for people: use the history.edn beside it"
+GZIP_MAGIC = b"\x1f\x8b"
+NO_HISTORY_START_PATTERN = re.compile(r"[\s,]*[^\s,\[{;#^(]")
 JSON_START_PATTERN = re.compile(r'\s*(\[\s*)?\{\s*"')
 EDN_START_PATTERN = re.compile(r"\s*([;#^(]|\[\s*[\]{#;^]|\{\s*[^\s\"}])")
 JEPSEN_TABLE_PATTERN = re.compile(r".*\s:(invoke|ok|fail|info)\s+:")
@@ -57,7 +60,7 @@ def _read_decompressed(file: IO[bytes]) -> bytes:
         if size - begin > MAX_HISTORY_BYTES:
             raise BadHistory(TOO_LARGE_MESSAGE)
     data = _read_limited(file)
-    if data[:2] != b"\x1f\x8b":
+    if not data.startswith(GZIP_MAGIC):
         return data
     try:
         return _read_limited(gzip.GzipFile(fileobj=BytesIO(data)))
@@ -68,10 +71,21 @@ def _read_decompressed(file: IO[bytes]) -> bytes:
 def _read_limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
     parts, size = [], 0
     while part := file.read(1 << 20):
+        # A history may be one line of any length, so only its beginning can spare us the rest of an endless one.
+        if len(parts) == 1 and not parts[0].startswith(GZIP_MAGIC):
+            _check_beginning(parts[0])
         parts.append(part)
         if (size := size + len(part)) > MAX_HISTORY_BYTES:
             raise BadHistory(TOO_LARGE_MESSAGE)
     return b"".join(parts)
+
+
+def _check_beginning(head: bytes) -> None:
+    """Raise `BadHistory` or `BadText` if no history can begin with `head`."""
+    text = next(_decoded_chunks(BytesIO(head), MAX_HISTORY_BYTES))
+    if NO_HISTORY_START_PATTERN.match(text):
+        is_table = JEPSEN_TABLE_PATTERN.match(text[:200])
+        raise BadHistory(JEPSEN_TABLE_MESSAGE if is_table else "it begins neither like JSON nor like EDN")
 
 
 def parse_history(text: str, model: Model, *, by_key: bool = False) -> ParsedHistory:
@@ -85,7 +99,7 @@ def parse_history(text: str, model: Model, *, by_key: bool = False) -> ParsedHis
             return _from_jepsen(EventConverter(read_edn(text), model, by_key=by_key), model)
         # A row of the table has its type near the start, and a file may be one huge line.
         if JEPSEN_TABLE_PATTERN.match(text[:200]):
-            raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
+            raise BadHistory(JEPSEN_TABLE_MESSAGE)
     # Text of no known format also comes here, and gets the error of the JSON decoder.
     rows = list(_parse_json_objects(text))
     first_row = rows[0][1] if rows else {}

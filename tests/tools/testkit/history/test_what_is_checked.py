@@ -1,6 +1,7 @@
 """`shardkv check` says "ok" only of what it has checked, and reads a history in every form."""
 
 import gzip
+import io
 import json
 
 import pytest
@@ -9,6 +10,7 @@ from click.testing import CliRunner
 from shardkv.testing import Model, QueueModel
 from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.history import history_file
+from shardkv.user_files import BadText
 from tests.support.histories import RIGHT, WRONG
 from tests.tools.page_contents import PageContents
 
@@ -243,3 +245,25 @@ def test_a_subclass_may_give_an_operation_an_answer():
     for answer, code in ((1, 0), (2, 1)):
         text = lines({"op": "enqueue", "value": 5, "answer": answer}, {"op": "dequeue", "value": "q", "answer": 5})
         assert run(text, "--model", f"{__name__}:CountingQueue")[0] == code
+
+
+@pytest.mark.parametrize(
+    ("piece", "error", "why"),
+    [
+        (b"x", history_file.BadHistory, "neither like JSON nor like EDN"),
+        (b"0 :invoke :read nil\n", history_file.BadHistory, "Jepsen's table"),
+        (b"\0", BadText, "zero byte"),
+    ],
+)
+def test_a_long_input_that_begins_like_no_history_is_not_read_to_its_end(piece, error, why):
+    file = io.BytesIO(piece * ((4 << 20) // len(piece)))
+    with pytest.raises(error, match=why):
+        history_file.read_history_text(file)
+    assert file.tell() <= 2 << 20
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("start", [" ,{", "[", ";", "#", "^", "(", " "])
+def test_a_history_may_be_one_long_line(start, encoding):
+    text = start + " " * (1 << 20) + "é"
+    assert history_file.read_history_text(io.BytesIO(text.encode(encoding))) == text
