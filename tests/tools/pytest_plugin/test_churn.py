@@ -11,6 +11,7 @@ from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.audit.running import RunningPeerAuditor
 from shardkv.tools.testkit.harness import churn
 from shardkv.tools.testkit.harness.churn_group import CRASH_POINT_GRACE_S, ChurnedGroup
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
@@ -190,5 +191,14 @@ def test_a_stuck_churn_names_its_episode_and_hides_its_own_cancellation(shardkv_
             await cluster.churn(0, seed=5)
         assert stuck.value.__notes__ == ["The churn of group 0 with seed 5 failed in episode 3 of 3: a crash of all."]
         assert "Cancelled" not in "".join(traceback.format_exception(stuck.value))
+        assert "machine" not in str(stuck.value)  # virtual time does not depend on its speed
 
     shardkv_sim(body)
+
+
+async def test_a_stuck_churn_of_real_peers_says_that_the_machine_may_be_too_slow(tmp_path, autojump_clock):
+    cluster = ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1)
+    cluster._local.prepare(cluster.layout)
+    with pytest.raises(AssertionError, match=r"(?s)the churn is stuck.*slow or busy machine"):
+        async with churn._Churn(cluster, 0, Random(0), None)._time_limit("an episode"):
+            await trio.sleep_forever()

@@ -142,7 +142,9 @@ class _Churn:
             return
         peers = [f"{peer}: {progress}" for peer, progress in self.group.progress.items()]
         # The faults come first: a change that waits for a group that is down is no fault of the controllers.
-        details = filter(None, [*self._cluster._active_faults(), self._mover.obstacle, *peers])
+        details = filter(
+            None, [*self._cluster._active_faults(), self._mover.obstacle, *peers, self._cluster._timeout_hint]
+        )
         headline = f"the churn is stuck: {name} did not end in {EPISODE_TIMEOUT_S:g} s"
         # The context is the time limit's own cancellation, which says nothing about the cluster.
         raise AssertionError("\n  ".join([headline, *details])) from None

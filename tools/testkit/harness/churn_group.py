@@ -35,6 +35,7 @@ class ChurnClusterProtocol(WorkloadClusterProtocol, Protocol):
     """The parts of `Cluster` that a churn needs."""
 
     _disk_faults: dict[str, DiskFaults]
+    _timeout_hint: str
 
     async def kill(self, name: str) -> None: ...
     async def stop(self, name: str) -> None: ...

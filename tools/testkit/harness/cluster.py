@@ -83,6 +83,8 @@ class Cluster(ABC):
         self._service = True
         """Whether the peers of group 0 run the controllers' service. Otherwise they only store data."""
         self._has_ended = self._churns = False
+        self._timeout_hint = ""
+        """What else can make a churn time out, apart from a fault or a bug."""
         self._seed = 0
         """The test's seed."""
         self._removed: set[str] = set()

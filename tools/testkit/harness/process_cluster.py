@@ -102,6 +102,7 @@ class ProcessCluster(Cluster):
         cuts, and slow, full or failing disks need `cuts=True`, which makes the peers a little slower.
         """
         super().__init__()
+        self._timeout_hint = "These peers run in real time, so a very slow or busy machine can also be the cause."
         set_token_env_for_new_clusters()
         self._local = LocalCluster(folder)
         self._local.failpoints = self._failpoints
