@@ -592,7 +592,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
         async def end(name: str, rpc: RpcClient) -> None:
             process = self.process(name)
-            process.signal(signal.SIGCONT)
+            with suppress(ProcessError):  # a request also reaches a peer in another container
+                process.signal(signal.SIGCONT)
             if await request_peer_shutdown(rpc, addresses[name]) and await process.wait_ended(
                 GRACEFUL_SHUTDOWN_TIMEOUT_S
             ):

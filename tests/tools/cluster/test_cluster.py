@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from dataclasses import replace
@@ -31,6 +32,7 @@ from shardkv.tools.cluster.processes import (
     PEER_PORT_RANGE,
     LockHeld,
     PeerProcess,
+    ProcessError,
     free_ports,
     is_locked,
     take_lock,
@@ -279,8 +281,6 @@ def test_an_impossible_layout_is_refused(wrong: dict[str, object]) -> None:
 
 def test_a_pid_file_that_nobody_holds_is_no_process(tmp_path: Path) -> None:
     """The pid in it may be anybody's by now: here it is our own, and it gets no signal."""
-    import signal
-
     process = PeerProcess("server-1-0", tmp_path)
     process.pid_file.parent.mkdir()
     process.pid_file.write_text(f"{os.getpid()} 0\n", encoding="ascii")
@@ -301,6 +301,21 @@ def test_a_held_pid_file_names_its_process(tmp_path: Path) -> None:
     finally:
         os.close(lock)
     assert not process.is_running()
+
+
+@pytest.mark.linux("containers")
+def test_the_id_of_a_peer_in_another_container_gets_no_signal(tmp_path: Path) -> None:
+    process = PeerProcess("server-1-0", tmp_path)
+    process.pid_file.parent.mkdir()
+    with os.fdopen(take_lock(process.pid_file)) as lock:
+        write_pid(lock.fileno(), os.getpid())
+        assert process.signal(signal.SIGCONT)
+        pid, started, _namespace = process.pid_file.read_text().split()
+        process.pid_file.write_text(f"{pid} {started}\n")  # as older releases write it
+        assert process.signal(signal.SIGCONT)
+        process.pid_file.write_text(f"{pid} {started} pid:[1]\n")
+        with pytest.raises(ProcessError, match="server-1-0 runs in another container"):
+            process.signal(signal.SIGCONT)
 
 
 def test_ports_are_different_and_below_those_of_outgoing_connections() -> None:
