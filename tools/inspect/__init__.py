@@ -5,8 +5,8 @@ reads. In each list below, no part imports a part that is listed after it.
 
 Both processes use:
 
-    stopped_peer_guard  reads a stopped peer without locks, and notices if it starts
     reader_failures     tells a reader's own trouble from damage
+    stopped_peer_guard  reads a stopped peer without locks, and notices if it starts
     text/               parses and formats text for people
     messages/           defines what passes between the processes
     consistency_rules   decides when logs contradict each other, and when a group is older than a change

@@ -1,7 +1,7 @@
 """Distinguishes failures of the reader process itself from damage on the disk that it reads.
 
-**The rule**: if the reader lacks space, memory, open files, permission or a module, the disk is "not checked". Calling
-it damaged would make an operator replace a healthy peer.
+**The rule**: if the reader lacks space, memory, open files, permission, a module or a process id of its own, the disk
+is "not checked". Calling it damaged would make an operator replace a healthy peer.
 """
 
 from __future__ import annotations
@@ -9,24 +9,58 @@ from __future__ import annotations
 import errno
 import re
 import signal
+from collections.abc import Iterator
+from pathlib import Path
 
 from shardkv.store.engine import CommitFailed
-from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failure
 
 _NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS}
-_RESOURCE_ERRNOS = {*_NO_SPACE_ERRNOS, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EACCES, errno.EPERM}
+_RESOURCE_ERRNOS = {
+    *_NO_SPACE_ERRNOS,
+    errno.ENOMEM,
+    errno.EMFILE,
+    errno.ENFILE,
+    errno.EAGAIN,
+    errno.EACCES,
+    errno.EPERM,
+}
 _EXTERNAL_KILL_SIGNALS = {signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGXCPU, signal.SIGXFSZ}
 
 
-def is_resource_error(error: BaseException | None) -> bool:
-    """Return whether `error`, or any error that caused it, means that the reader lacks space, memory, file descriptors
-    or permission, and not that the disk is damaged."""
+class ProcessIdTaken(Failure):
+    """LMDB has refused the reader, because a process in another container uses the database and has the same id. A new
+    reader may succeed. It is not a `StoreError`, so that nobody takes it for damage."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(
+            f"{directory} could not be read: a process in another container uses it and has the reader's process id, "
+            "which LMDB does not allow. Run the command again, or in the peer's container",
+            EXIT_UNREACHABLE,
+        )
+        self.resume: dict[str, int] = {}
+        """The options with which a new reader continues an answer that has begun, if the query has such options."""
+
+
+def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None:
+        yield error
+        error = error.__cause__
+
+
+def is_process_id_taken(error: BaseException) -> bool:
+    """Return whether `error`, or any error that caused it, is LMDB's failure to lock the byte of this process's id."""
+    return any(getattr(cause, "code", None) == errno.EAGAIN for cause in _with_causes(error))
+
+
+def is_resource_error(failure: BaseException | None) -> bool:
+    """Return whether `failure`, or any error that caused it, means that the reader lacks space, memory, file
+    descriptors, permission or a process id of its own, and not that the disk is damaged."""
+    for error in _with_causes(failure):
         number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)  # LMDB's have a code
         # A reader commits only to its copies.
         if isinstance(error, MemoryError | CommitFailed) or number in _RESOURCE_ERRNOS:
             return True
-        error = error.__cause__
     return False
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from shardkv.store.directory import has_owner
 from shardkv.store.read_guard import ReadGuard
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, Failure
+from shardkv.tools.inspect.reader_failures import ProcessIdTaken, is_process_id_taken
 
 _active_guards: list[list[ReadGuard]] = []
 
@@ -58,7 +59,8 @@ def guard_against_start(paths: Iterable[Path]) -> Iterator[bool]:
     """Guard reads of `paths`, the LMDB environments of one peer, and yield whether that peer is stopped.
 
     Inside the block, open them with the locking that `active_guard_for` specifies. If the reads turn out not to have
-    been safe, the block raises `PeerStarted` at its end, even in place of another exception.
+    been safe, the block raises `PeerStarted` at its end, even in place of another exception. If LMDB refuses this
+    process's id, it raises `ProcessIdTaken`.
     """
     paths = list(paths)
     # The marks come first: a peer that starts after `has_owner` must change them.
@@ -69,7 +71,9 @@ def guard_against_start(paths: Iterable[Path]) -> Iterator[bool]:
     _active_guards.append(guards)
     try:
         yield is_stopped
-    except Exception:  # tidy: it is raised again, unless it may come from pages that were overwritten
+    except Exception as error:  # tidy: it is raised again, unless it may come from pages that were overwritten
+        if is_process_id_taken(error):
+            raise ProcessIdTaken(paths[0].parent) from None
         _check_guards(guards)
         raise
     else:

@@ -8,8 +8,9 @@ a verb, write its function and give it a line in `VERBS`. An object may have the
 says what the answer lacks. The key `cut_off` has such a line too, and makes it an error after the last object.
 
 If the function raises `StoreError`, `CodecError` or `PeerStarted`, the last line is {error, exit}: `exit` is 3 if
-nothing can be read, 1 if the contents are wrong. A damaged file may also kill the process: `reader_client`, which
-starts it, expects that.
+nothing can be read, 1 if the contents are wrong. After `ProcessIdTaken` the line also has `retry`, which asks for a new
+process with these additional options. A damaged file may also kill the process: `reader_client`, which starts it,
+expects that.
 
 A running peer has this process forked with `--viewer` before the verb, for a caller without access to the files
 (PEER_VIEW in `shardkv.peer.admin`). Then it answers only verbs that read, and runs at a lower priority.
@@ -39,7 +40,7 @@ from shardkv.tools.inspect.messages.json_lines import (
     write_error,
     write_json_line,
 )
-from shardkv.tools.inspect.reader_failures import is_resource_error
+from shardkv.tools.inspect.reader_failures import ProcessIdTaken, is_resource_error
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -154,6 +155,8 @@ def answer_query(verb: str, options: Row, places: list[str]) -> int:
                 write_json_line(one, checked=VERBS[verb].watches)
     except PeerStarted as started:
         return write_error(started.message, EXIT_NOTHING_TO_READ)
+    except ProcessIdTaken as taken:
+        return write_error(taken.message, EXIT_NOTHING_TO_READ, retry=taken.resume)
     except (StoreError, CodecError) as error:
         is_own = not VERBS[verb].writes and is_resource_error(error)
         return write_error(

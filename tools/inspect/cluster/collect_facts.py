@@ -9,7 +9,7 @@ from itertools import takewhile
 from pathlib import Path
 
 from shardkv.tools.common.failure import EXIT_UNREACHABLE
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, is_address
+from shardkv.tools.inspect.cluster.reader_client import ReaderIdTaken, Unreadable, ask, ask_each_or_empty, is_address
 from shardkv.tools.inspect.messages.disk_facts import DiskFacts, DiskOwner, InspectedDisk, ProblemKind
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.text.formatting import Row
@@ -61,7 +61,9 @@ def verify_disks(places: Sequence[Path], progress: ProgressCallback) -> list[Ins
         except Unreadable as error:
             # Only the place that was being read is to blame. The next batch begins after it.
             # If all places have answered before the error, none is to blame.
-            if len(disks) < batch_end:
+            # A reader whose id is taken at a later place is not replaced by `ask`, so the next batch begins there.
+            needs_new_reader = isinstance(error, ReaderIdTaken) and len(disks) > batch_end - len(batch)
+            if len(disks) < batch_end and not needs_new_reader:
                 failed = places[len(disks)]
                 # UNREACHABLE means that the disk was not opened, so it may be intact.
                 disks.append(InspectedDisk(failed, labels[failed], [error.why], error.exit_code != EXIT_UNREACHABLE))

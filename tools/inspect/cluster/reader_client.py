@@ -12,7 +12,7 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from itertools import count
 from pathlib import Path
@@ -39,6 +39,8 @@ MAX_READER_PROCESSES = 4
 SINGLE_READER_MAX_ENTRIES = 50_000
 """A log with at most this many entries is read by a single process, because starting another takes as long as reading
 them."""
+MAX_PROCESS_IDS = 8
+"""How many readers are started for one query, if processes in other containers have their ids."""
 
 _HOST_PORT_PATTERN = re.compile(r"[^/\s]+:\d{1,5}")
 
@@ -62,6 +64,14 @@ class ReaderKilled(Unreadable):
     """A signal has ended the reader. The exit code is 1 if the disk's contents have caused that."""
 
 
+class ReaderIdTaken(Unreadable):
+    """A process in another container has the reader's id. `options` are those of `ProcessIdTaken.resume`."""
+
+    def __init__(self, place: str | Path, answer: Row) -> None:
+        super().__init__(place, answer["error"], answer["exit"])
+        self.options: Row = answer["retry"]
+
+
 def is_address(place: str | Path) -> bool:
     """Return whether `place` is the HOST:PORT of a running peer. An existing path of that name takes precedence."""
     return _HOST_PORT_PATTERN.fullmatch(str(place)) is not None and not Path(place).exists()
@@ -71,6 +81,22 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     """Run the query `verb` of `shardkv.tools.inspect.verbs` on `places` in a new process, and yield the rows of its
     answer. Raises `Unreadable`, possibly after some rows."""
     need_linux_or_macos("reading a peer's disk")
+    has_begun = False
+    for attempt in range(1, MAX_PROCESS_IDS + 1):
+        try:
+            with closing(_ask_one_reader(verb, places, options)) as rows:
+                for row in rows:
+                    has_begun = True
+                    yield row
+            return
+        except ReaderIdTaken as refused:
+            # Without options to resume with, a new reader would repeat the rows.
+            if attempt == MAX_PROCESS_IDS or (has_begun and not refused.options):
+                raise
+            options |= refused.options
+
+
+def _ask_one_reader(verb: str, places: Sequence[str | Path], options: Row) -> Generator[Row, None, None]:
     words = [verb, json.dumps(older_releases.adapt_options(verb, options)), *map(str, places)]
     # The last place may be a file that is yet to be written, with a name such as `backup-04:30`.
     module = "cluster.remote" if is_address(words[-1]) and is_address(places[0]) else "verbs"
@@ -96,6 +122,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
                 break
             answer = json.loads(line)
             if "error" in answer:
+                if "retry" in answer:
+                    raise ReaderIdTaken(places[0], answer)
                 raise Unreadable(places[0], answer["error"], answer["exit"])
             if warning := answer.pop("warning", ""):
                 warn(warning)

@@ -322,7 +322,8 @@ def export_peer(directory: Path, file: Path) -> Row:
     state is as of the index `applied`, null for a kvsrv. Raises `StoreError`; then there is no file."""
     check_path_unused(file)
     _check_intact(directory)
-    temporary = file.with_name(f"{file.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
+    # Not the process id: in a container, an export that was killed may have had the same one.
+    temporary = file.with_name(f"{file.name}.{os.urandom(4).hex()}{TEMPORARY_SUFFIX}")
     try:
         with chown_new_paths_like_parent(temporary):
             temporary.touch(0o600, exist_ok=False)

@@ -38,9 +38,9 @@ def write_json_line(value: Row, *, checked: bool = False) -> None:
     print(encode_line(value), end="", file=sys.stdout, flush=True)
 
 
-def write_error(text: str, code: int) -> int:
+def write_error(text: str, code: int, **details: Any) -> int:
     """Write the error line that ends an answer, with the message `text` and the exit `code`. Return `code`."""
-    write_json_line({"error": text, "exit": code}, checked=True)
+    write_json_line({"error": text, "exit": code, **details}, checked=True)
     return code
 
 

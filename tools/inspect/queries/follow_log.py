@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -14,13 +13,14 @@ from typing import TypeVar
 from shardkv.raftlog.codec import loads_stored, unpack_entry
 from shardkv.raftlog.storage import index_key, read_log_base
 from shardkv.raftlog.types import Entry
-from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_owner
+from shardkv.store.directory import DATA_FILE, LOCK_FILE, has_owner
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.disk.entry_json import DisplayStyle, describe_entry
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log
 from shardkv.tools.inspect.disk.readable_entries import Gap, index_range, read_batch
 from shardkv.tools.inspect.queries.dump_log import display_style_of
+from shardkv.tools.inspect.reader_failures import ProcessIdTaken
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted, check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -186,7 +186,7 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
                 if (present := _log_inodes(directory)) and present != files:
                     files = present
                     _reopen(directory, opened, tail)
-                was_running, running = running, _is_peer_running(directory)
+                was_running, running = running, has_owner(directory / "log")
                 if was_running != running:
                     yield {"event": "started" if running else "stopped"}
             if now - idle_sent_at >= 1.0:
@@ -196,7 +196,11 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
 
 
 def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
-    _open_log_and_read(directory, opened, lambda peer: tail.switch_engine(peer.log))
+    try:
+        _open_log_and_read(directory, opened, lambda peer: tail.switch_engine(peer.log))
+    except ProcessIdTaken as taken:  # the peer has started with this process's id
+        taken.resume = {"first": tail.next}
+        raise
 
 
 def _open_log_and_read(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
@@ -228,15 +232,3 @@ def _log_inodes(directory: Path) -> list[int]:
         return [(directory / "log" / name).stat().st_ino for name in (DATA_FILE, LOCK_FILE)]
     except OSError:
         return []
-
-
-def _is_peer_running(directory: Path) -> bool:
-    """Return whether a process holds the lock of log/. On Linux, this looks in /proc/locks."""
-    if sys.platform != "linux":
-        return has_owner(directory / "log")
-    try:
-        inode = f":{(directory / 'log' / OWNER_FILE).stat().st_ino} "
-        with Path("/proc/locks").open() as stream:
-            return any("FLOCK" in line and inode in line for line in stream)
-    except OSError:
-        return False
