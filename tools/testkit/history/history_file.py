@@ -69,7 +69,8 @@ def _read_decompressed(file: IO[bytes]) -> bytes:
 
 
 def _read_limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
-    parts, size = [], 0
+    parts: list[bytes] = []
+    size = 0
     while part := file.read(1 << 20):
         # A history may be one line of any length, so only its beginning can spare us the rest of an endless one.
         if len(parts) == 1 and not parts[0].startswith(GZIP_MAGIC):
