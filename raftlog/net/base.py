@@ -33,6 +33,12 @@ class CallFailed(NetworkError):
         self.sent = sent
 
 
+def no_answer_text(address: str, timeout_s: float) -> str:
+    """Return the message for a call that has timed out."""
+    # Callers pass what is left of their deadline, which is nothing or less if their process was held up meanwhile.
+    return f"no answer from {address} in {timeout_s:g} s" if timeout_s > 0 else f"no answer from {address} in time"
+
+
 class ReplyPending(CallFailed):
     """A timeout of a call made with `keep`, whose request is still outstanding.
 

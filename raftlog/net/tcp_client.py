@@ -32,6 +32,7 @@ from shardkv.raftlog.net.base import (
     Unresolved,
     Untrusted,
     WrongServer,
+    no_answer_text,
     run_reporting_errors,
 )
 from shardkv.raftlog.net.frames import (
@@ -271,7 +272,7 @@ class _Connection:
             if until > now and not call.firm:
                 call.deadline = until
                 continue
-            text = f"no answer from {self.address} in {call.timeout_s:g} s"
+            text = no_answer_text(self.address, call.timeout_s)
             if self.is_resolving:
                 text += ": its DNS lookup has not ended"
             if call.keep:

@@ -205,11 +205,11 @@ def test_a_timeout_that_is_over_already_ends_the_call(kind: str) -> None:
 
     async def body(world: World) -> None:
         rpc, _ = await connected_to_a_silent_peer(world)
-        with pytest.raises(ReplyPending) as late:
+        with pytest.raises(ReplyPending, match=r"no answer from \S+ in 0.05 s$") as late:
             await rpc.call(world.address(0), 42, [], gid=GID, timeout_s=0.05, keep=True)
-        with pytest.raises(CallFailed, match="no answer"):
+        with pytest.raises(CallFailed, match=r"no answer from \S+ in time$"):
             await late.value.reply(-0.3)
-        with pytest.raises(CallFailed, match="no answer"):
+        with pytest.raises(CallFailed, match=r"no answer from \S+ in time$"):
             await rpc.call(world.address(0), 42, [], gid=GID, timeout_s=-0.3)
 
     play(kind, body)

@@ -38,6 +38,7 @@ from shardkv.raftlog.net.base import (
     RequestSink,
     TooLong,
     WrongServer,
+    no_answer_text,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
 from shardkv.raftlog.net.tcp_transport import REDIAL_BACKOFF_RANGE_S
@@ -538,7 +539,7 @@ class SimRpcClient:
             raise call.failed
         if call.body is not None:
             return loads(call.body)[1]
-        text = f"no answer from {call.address} in {timeout_s:g} s"
+        text = no_answer_text(call.address, timeout_s)
         raise ReplyPending(text, partial(self._reply, call, False)) if keep else CallFailed(text, sent=True)
 
 
