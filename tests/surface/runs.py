@@ -437,7 +437,7 @@ RARE_KEYS = {
     "shardkv watch": ["reset"],
     "shardkv inspect timeline": ["until_ms", "likely_until_ms", "last_index"],
     "shardkv inspect scan": ["key_is_text"],
-    "shardkv status": ["leftovers"],
+    "shardkv status": ["leftovers", "unreached"],
 }
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from shardkv.places import peer_name
 from shardkv.shell import wrap_paragraph
 from shardkv.tools.cli.common import (
     dir_option,
@@ -45,8 +46,8 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     """Show the state and version of every peer, each group's leader, and how many more failures the group survives.
 
     Exit code 1 if a shard is unreadable, a restore, rebuild or recovery is unfinished, a group is unavailable or is
-    running after being declared lost, or a peer has a problem such as being dead, empty, partitioned, lagging or
-    diverged.
+    running after being declared lost, a link between two voters is broken, or a peer has a problem such as being dead,
+    empty, partitioned, lagging or diverged.
 
     The command prints the next steps to take. It waits 3 seconds for an election, a move or replication lag to end, and
     longer if `election_timeout_ms` is set. It warns 30 days before a certificate expires.
@@ -56,7 +57,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     --json: one object per peer: name gid peer address state pid denied problems survives unserved unfinished, and of one that
     answers role term leader commit applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
-    past level level_max members followers controllers_unheard_s refusal free_bytes leftovers.
+    past level level_max members followers controllers_unheard_s refusal free_bytes leftovers unreached.
     """
     from shardkv.tools.cluster.copied_directory import format_copy_warning, peers_running_from_other_copy
     from shardkv.tools.cluster.local import LocalCluster
@@ -83,14 +84,19 @@ def _json_objects(health: Health) -> Iterator[str]:
 
     for gid, group in health.groups.items():
         of_group = {
-            "survives": None if group.leader is None else max(0, group.survives()),
+            "survives": None if group.leader is None else group.failures_survived(),
             "unserved": None if health.routing is None else [s for s, owner in health.unserved.items() if owner == gid],
             "unfinished": [step.kind for step in health.steps if step.is_due],
         }
         for row in group.rows:
             problems = list(group.problems.get(row["peer"], ()))
             shards = {"shards": with_absent_shards(row["shards"])} if "shards" in row else {}
-            yield json.dumps(with_old_keys("status", {**row, **shards, "problems": problems, **of_group}))
+            fields = {**row, **shards, "problems": problems, **of_group}
+            # The peer's own list also has learners, and members that are down or have only just started.
+            fields.pop("unreached", None)
+            if unreached := group.unreached_by(row["peer"]):
+                fields["unreached"] = unreached
+            yield json.dumps(with_old_keys("status", fields))
 
 
 def _text_lines(health: Health) -> Iterator[str]:
@@ -111,7 +117,8 @@ def _text_lines(health: Health) -> Iterator[str]:
                 waits = f"it ended with an error: {health.errors[row['name']]}"
             if role == "learner" and "role" not in row and not waits:
                 waits = "`shardkv peer add` has asked for it: start it, or give it up with `shardkv peer remove`"
-            for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_peer_warnings(row)):
+            problems = group.problems.get(row["peer"], {}).values()
+            for warning in (*problems, _broken_links_text(group, row["peer"]), waits, *_peer_warnings(row)):
                 yield from wrap_paragraph(add_dir_to_suggested_commands(warning), 78, "    ", "    ")
     yield ""
     groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
@@ -142,15 +149,22 @@ def _wrap_shell_command(command: str) -> str:
     return " \\\n".join(lines)
 
 
+def _broken_links_text(group: GroupHealth, peer: int) -> str:
+    names = " or ".join(peer_name(group.gid, target) for target in group.unreached_by(peer))
+    return f"broken link: it cannot connect to {names}. Look at its log, and at the network" if names else ""
+
+
 def _group_text(group: GroupHealth, unused: bool) -> str:
     name = f"group {group.gid}" if group.gid else "controllers"
     if unused:
         return f"{name}: not in the configuration, and not running"
     up = f"{sum(row['state'] == 'running' for row in group.members)} of {len(group.members)} peers answer"
     up += f", {group.refused} refused" * bool(group.refused)
+    if group.leader is None and (unseen := group.unseen_leader):
+        return f"{name}: NOT CHECKED, {up}. A majority follows {unseen['name']}, which this command cannot reach"
     if group.leader is None:
         return f"{name}: {'NOT CHECKED' if group.refused else 'CANNOT SERVE'}, {up}"
-    spare = max(0, group.survives())
+    spare = group.failures_survived()
     return f"{name}: {up}, {group.leader['name']} leads, survives {spare} more failure{'s' * (spare != 1)}"
 
 
@@ -173,8 +187,13 @@ def _shard_availability_lines(health: Health) -> Iterator[str]:
 
 def _unserved_shard_lines(health: Health, routing: Routing) -> Iterator[str]:
     """Yield one line for each reason why shards are not served."""
-    # A group that refuses this command may well serve its clients. If its leader has answered, its shards are known.
-    refused = {gid for gid, group in health.groups.items() if group.refused and group.leader is None}
+    # A group that refuses this command, or whose leader it cannot reach, may well serve its clients. If its leader has
+    # answered, its shards are known.
+    leaderless = {gid: group for gid, group in health.groups.items() if group.leader is None}
+    unchecked = {
+        gid: "has a leader that this command cannot reach" for gid, group in leaderless.items() if group.unseen_leader
+    }
+    unchecked |= {gid: "has refused the request" for gid, group in leaderless.items() if group.refused}
     states = _shard_states_at_leaders(health)
     reasons: dict[str, list[int]] = {}
     for shard, gid in health.unserved.items():
@@ -182,8 +201,8 @@ def _unserved_shard_lines(health: Health, routing: Routing) -> Iterator[str]:
             why = f"group {gid} has them, but a client cannot read them: {health.unreadable[shard]}"
         elif routing.current.num == 0 and routing.next is None:  # with `next`, the first one is on its way
             why = f"group {gid} has them, but the controllers have no configuration"
-        elif gid in health.groups and health.groups[gid].leader is None:
-            why = f"group {gid} {'has refused the request' if gid in refused else 'cannot serve'}"
+        elif gid in leaderless:
+            why = f"group {gid} {unchecked.get(gid, 'cannot serve')}"
         elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
             # `ahead` gives the owner after the running change.
             why = f"they are moving to group {target}: see `shardkv ctrl status`"
@@ -195,7 +214,7 @@ def _unserved_shard_lines(health: Health, routing: Routing) -> Iterator[str]:
         reasons.setdefault(why, []).append(shard)
     for why, shards in reasons.items():
         more = f" and {len(shards) - MAX_SHARDS_LISTED} more" if len(shards) > MAX_SHARDS_LISTED else ""
-        what = "NOT CHECKED" if health.unserved[shards[0]] in refused else "NOT SERVED"
+        what = "NOT CHECKED" if health.unserved[shards[0]] in unchecked else "NOT SERVED"
         yield f"shards {what}: {', '.join(map(str, shards[:MAX_SHARDS_LISTED]))}{more}: {why}"
 
 

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from shardkv.raftlog.messages import Envelope, Heartbeat
-from shardkv.raftlog.net import server_handshake
+from shardkv.raftlog.net import server_handshake, tcp_link
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.frames import (
@@ -114,6 +114,15 @@ async def test_a_silent_peer_is_dialled_again_and_does_not_count_as_unreachable(
         world.net.hosts["server"].start()
         await trio.sleep(1)
         assert transport.reaches(1)
+
+
+async def test_nothing_can_be_sent_on_an_open_connection_that_a_test_has_cut(
+    world: World, server: TcpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with sending([]) as transport:
+        assert transport.can_send_to(1) and not transport.can_send_to(2)
+        monkeypatch.setattr(tcp_link, "LINK_FAULT_RULES", [lambda address, inbound: float("inf")])
+        assert transport.reaches(1) and not transport.can_send_to(1)
 
 
 async def test_a_peer_that_shows_itself_is_dialled_at_once(world: World, server: TcpServer) -> None:

@@ -20,6 +20,7 @@ from shardkv.tools.cli import common
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
 from shardkv.tools.cluster.procedures.member_change import refuse_if_quorum_needs_peer
+from shardkv.tools.cluster.procedures.members import _quorum_warning_without_peer
 from shardkv.tools.cluster.remote import running, survey
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
@@ -198,6 +199,21 @@ def test_a_leader_without_a_majority_does_not_serve(status):
     assert "group 1: CANNOT SERVE, 1 of 3 peers answer shards NOT SERVED: 0, 1: group 1 cannot serve" in told.text
 
 
+@pytest.mark.parametrize(("gid", "name"), [(0, "controllers"), (1, "group 1")])
+@pytest.mark.parametrize(("third_follows", "verdict"), [(0, "NOT CHECKED"), (None, "CANNOT SERVE")])
+def test_a_leader_that_only_the_command_cannot_reach_may_serve(status, gid, name, third_follows, verdict):
+    peers = FakePeers({0: [0], 1: [0]} | {gid: [0, 1, 2]})
+    del peers.said[gid, 0]
+    peers.said[gid, 2]["leader"] = third_follows
+    told = status(peers)
+    assert (told.code, told.problems, told.rows[gid, 1]["survives"]) == (1, {(gid, 0): ["silent"]}, None)
+    assert f"{name}: {verdict}, 2 of 3 peers answer" in told.text
+    is_followed = verdict == "NOT CHECKED"
+    assert (f"follows server-{gid}-0, which this command cannot reach" in told.text) == is_followed
+    assert ("cannot serve" in told.text.lower()) != is_followed
+    assert ("shards NOT CHECKED: 0, 1: group 1 has a leader" in told.text) == (is_followed and gid == 1)
+
+
 def test_the_members_are_those_of_the_group_and_not_of_the_file(status):
     peers = FakePeers({0: [0, 4, 7], 1: [2, 5, 6, 8, 11, 12]})
     for peer in (2, 5, 6, 8, 11, 12):
@@ -282,6 +298,111 @@ def test_no_peer_is_removed_while_another_that_must_stay_is_behind():
     with pytest.raises(Refused, match=r"only 1 of 2 voters .* server-1-2 \(behind\)"):
         refuse_if_quorum_needs_peer(group, 1)
     refuse_if_quorum_needs_peer(group, 2)
+
+
+def with_broken_links(size, *links):
+    """A group 1 of this size, in which the first peer of each link has no connection to the second."""
+    peers = FakePeers({0: [0], 1: list(range(size))})
+    for source, target in links:
+        peers.said[1, source].setdefault("unreached", []).append(target)
+    return peers
+
+
+def unreached_in(told):
+    return {peer: row["unreached"] for (_, peer), row in told.rows.items() if "unreached" in row}
+
+
+@pytest.mark.parametrize("links", [[(1, 2)], [(2, 1)], [(1, 2), (2, 1)]])
+def test_a_broken_link_between_followers_is_named_and_neither_is_cut_off(status, links):
+    peers = with_broken_links(3, *links)
+    told = status(peers)
+    assert (told.code, told.problems, peers.took_s) == (1, {}, PROBLEM_GRACE_PERIOD_S)
+    assert unreached_in(told) == {source: [target] for source, target in links}
+    for source, target in links:
+        assert f"{address(1, source)} broken link: it cannot connect to server-1-{target}." in told.text
+    assert told.rows[1, 0]["survives"] == 0 and "server-1-0 leads, survives 0 more failures" in told.text
+
+
+@pytest.mark.parametrize(
+    ("size", "links", "survives"),
+    [
+        (4, [(1, 2)], 0),
+        (5, [(1, 2)], 1),  # of three that are left, one end of the link may have the newest log
+        (5, [(1, 2), (3, 4)], 1),
+        (5, [(1, 2), (1, 3), (1, 4)], 1),
+        (5, [(1, 2), (2, 3), (3, 4)], 0),
+        (7, [(1, 2)], 2),
+    ],
+)
+def test_a_group_survives_only_the_failures_after_which_it_is_sure_to_elect_a_leader(size, links, survives):
+    group = settled(with_broken_links(size, *links), KnownPeers([address(0, 0)])).groups[1]
+    assert group.failures_survived() == survives
+
+
+def test_a_connection_that_is_made_during_the_wait_is_no_broken_link(status):
+    peers = FakePeers(THREE)
+    peers.meanwhile = lambda now: peers.said[1, 1].update(unreached=[2] if now < 2.9 else [])
+    told = status(peers)
+    assert (told.code, unreached_in(told), told.rows[1, 0]["survives"]) == (0, {}, 1)
+
+
+@pytest.mark.parametrize("was", ["silent", "another process"])
+@pytest.mark.parametrize(("connects_at", "broken"), [(5, set()), (60, {(1, 2)})])
+def test_a_link_to_a_peer_that_starts_late_in_the_wait_gets_a_whole_wait(was, connects_at, broken):
+    peers = FakePeers(THREE)
+    late = peers.said.pop((1, 2))
+    peers.said[1, 1]["health"] = "a problem that keeps the command waiting"
+
+    def start_late(now):
+        peers.said[1, 1]["unreached"] = [2] if now < connects_at else []
+        if now > 2.6 or was == "another process":
+            peers.said[1, 2] = late | {"boot": 1 + (now > 2.6)}
+
+    peers.meanwhile = start_late
+    assert settled(peers, KnownPeers([address(0, 0)])).groups[1].broken_links == broken
+
+
+def test_a_peer_that_keeps_restarting_does_not_make_the_wait_endless():
+    peers = with_broken_links(3, (1, 2))
+    peers.meanwhile = lambda now: peers.said[1, 2].update(boot=int(min(now, 60)))
+    assert not settled(peers, KnownPeers([address(0, 0)])).groups[1].broken_links
+    assert peers.took_s < 3 * PROBLEM_GRACE_PERIOD_S
+
+
+@pytest.mark.parametrize(("other", "code"), [("silent", 1), ("learner", 0), ("removed", 0)])
+def test_only_links_between_voters_that_answer_count(status, other, code):
+    peers = with_broken_links(4, (1, 3), (3, 2))
+    if other == "silent":
+        del peers.said[1, 3]
+    elif other == "learner":
+        peers.said[1, 0]["members"][3][1] = False
+    else:
+        del peers.said[1, 0]["members"][3]
+        peers.committed[1] = [0, 1, 2, 4]
+    told = status(peers, {0: 1, 1: 4})
+    assert (told.code, unreached_in(told), peers.took_s) == (code, {}, 0) and "broken link" not in told.text
+
+
+def test_a_broken_link_is_named_when_it_prevents_an_election(status):
+    peers = with_broken_links(3, (1, 0), (1, 2))
+    del peers.said[1, 0]
+    for peer in (1, 2):
+        peers.said[1, peer] |= {"role": "pre_candidate", "leader": None}
+    told = status(peers)
+    assert "group 1: CANNOT SERVE" in told.text and unreached_in(told) == {1: [2]}
+
+
+def test_a_broken_link_warns_only_of_the_stop_after_which_no_leader_can_be_elected():
+    group = settled(with_broken_links(3, (1, 2)), KnownPeers([address(0, 0)]), 1).groups[1]
+    warning = "without server-1-0, group 1 cannot elect a leader: server-1-1 cannot connect to server-1-2"
+    assert [_quorum_warning_without_peer(group, peer) for peer in range(3)] == [warning, "", ""]
+    refuse_if_quorum_needs_peer(group, 1)
+    refuse_if_quorum_needs_peer(group, 2)
+
+    peers = with_broken_links(5, (1, 2))
+    del peers.said[1, 4]
+    group = settled(peers, KnownPeers([address(0, 0)]), 1).groups[1]
+    assert [_quorum_warning_without_peer(group, peer) for peer in range(5)] == [""] * 5  # peer 3 reaches both ends
 
 
 @pytest.mark.parametrize("retired", [frozenset(), frozenset({1})])

@@ -295,8 +295,8 @@ async def _cluster_knows_group_addresses(change: _MemberAndFileChange, addresses
 
 
 async def quorum_warning_for_stop(cluster: LocalCluster, name: str, *, is_stopped: bool = False) -> str:
-    """Return a one-line warning if the group of the peer `name` loses its majority by this stop, or if a refused token
-    hides whether it does. Otherwise return "".
+    """Return a one-line warning if the group of the peer `name` loses its majority by this stop, if a refused token
+    hides whether it does, or if broken links keep the other voters from electing a leader. Otherwise return "".
 
     Call this again with `is_stopped` after stopping the peer, because another command may have stopped another peer at
     the same time.
@@ -318,13 +318,24 @@ async def quorum_warning_for_stop(cluster: LocalCluster, name: str, *, is_stoppe
 
 
 def _quorum_warning_without_peer(group: GroupHealth, peer: int) -> str:
-    if group.survives(stopped=peer) >= 0:
+    has_majority = group.survives(stopped=peer) >= 0
+    if has_majority and group.could_elect_without(peer):
         return ""
     if refusal := next((row["denied"] for row in group.members if row["denied"]), ""):  # they may work all the same
         return _unknown_majority_text(group.gid, peer, refusal)
     if all(row["peer"] != peer for row in running_peer_rows(group.members)):
         return ""
-    return _no_majority_text(group, peer)
+    return _no_election_text(group, peer) if has_majority else _no_majority_text(group, peer)
+
+
+def _no_election_text(group: GroupHealth, peer: int) -> str:
+    gid = group.gid
+    links = ", ".join(
+        f"{peer_name(gid, source)} cannot connect to {peer_name(gid, target)}"
+        for source, target in sorted(group.broken_links)
+        if peer not in (source, target)
+    )
+    return f"without {peer_name(gid, peer)}, group {gid} cannot elect a leader: {links}"
 
 
 def _no_majority_text(group: GroupHealth, peer: int) -> str:

@@ -4,7 +4,8 @@ survive.
 This module makes no calls; `shardkv.tools.cluster.remote.survey` does. Peers of earlier releases report less, so each
 rule also works from the keys that all releases have.
 
-**The rule**: a voter counts only if it answers, follows the group's leader, and is nearly caught up.
+**The rule**: a voter counts only if it answers, follows the group's leader, and is nearly caught up. Two voters
+can vote for each other only if each has a connection to the other.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
+from typing import NamedTuple
 
 from shardkv.client.router import Routing
 from shardkv.peer.status import (
@@ -36,6 +39,16 @@ REMOVAL_UNCOMMITTED_MESSAGE = (
 truncated, and the peer may even be the leader."""
 
 
+class MissingConnection(NamedTuple):
+    """A connection that the voter `source` does not have to the voter `target`, although both answer."""
+
+    gid: int
+    source: int
+    target: int
+    boots: tuple[int | None, int | None]
+    """How often each of the two has started. After a restart, the connection is missing for a new reason."""
+
+
 @dataclass(frozen=True)
 class GroupHealth:
     """The health of one Raft group: its members, its leader, and each peer's problems."""
@@ -51,6 +64,9 @@ class GroupHealth:
     """The leader's row, or None if the group cannot serve because it has no leader or no majority answers."""
     problems: dict[int, dict[Problem, str]]
     """Each peer's problems, with a message for each. The message is "" if the peer's row already says everything."""
+    broken_links: frozenset[tuple[int, int]] = frozenset()
+    """The source and the target of each of the `missing_connections` that has lasted too long to be left over from a
+    restart. A single poll cannot show that, so the survey fills this in."""
 
     @property
     def members(self) -> list[PeerRow]:
@@ -71,6 +87,27 @@ class GroupHealth:
     def is_down(self) -> bool:
         """Whether no majority of the voters answers, and no handshake was refused."""
         return not self.refused and not _is_majority(running_peer_rows(self.rows), self.voters)
+
+    @property
+    def unseen_leader(self) -> PeerRow | None:
+        """The row of a silent peer that a majority of the voters follows. It may be silent only to this machine."""
+        answering = running_peer_rows(self.members)
+        for row in self.members:
+            followers = [other for other in answering if other["leader"] == row["peer"]]
+            if row["state"] == "silent" and _is_majority(followers, self.voters):
+                return row
+        return None
+
+    @property
+    def missing_connections(self) -> set[MissingConnection]:
+        """The connections between answering voters that are missing at this moment. Peers up to 1.2.0 report none."""
+        voters = {row["peer"]: row for row in running_peer_rows(self.members) if row["peer"] in self.voters}
+        return {
+            MissingConnection(self.gid, source, target, (row["boot"], voters[target]["boot"]))
+            for source, row in voters.items()
+            for target in row.get("unreached", ())
+            if target in voters
+        }
 
     @property
     def blocking(self) -> list[str]:
@@ -97,12 +134,48 @@ class GroupHealth:
 
     def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
         """Return how many more voters may fail before the group loses its working majority, or a negative number if it
-        has none. Assume that the peer `stopped` has stopped, and that the peer `removed` has left the group."""
+        has none. Assume that the peer `stopped` has stopped, and that the peer `removed` has left the group. This only
+        counts voters; `failures_survived` also considers their links."""
         return further_failures_tolerated(len(self.voters - {removed}), len(self.working - {stopped, removed}))
+
+    def failures_survived(self) -> int:
+        """Return how many more voters may fail, whichever they are, so that the others are sure to elect a leader over
+        the links that work. Return 0 if they are not sure to do so even now."""
+        for failures in range(self.survives(), 0, -1):
+            remainders = combinations(self.working, len(self.working) - failures)
+            if all(self._is_sure_to_elect(frozenset(remaining)) for remaining in remainders):
+                return failures
+        return 0
+
+    def could_elect_without(self, stopped: int) -> bool:
+        """Return whether, without the peer `stopped`, any voter has links to enough others to win an election."""
+        may_vote = frozenset(row["peer"] for row in running_peer_rows(self.members) if row["mode"] == "voter")
+        return bool(self._linked_to_majority((may_vote & self.voters) - {stopped}))
+
+    def _is_sure_to_elect(self, peers: frozenset[int]) -> bool:
+        # A peer with too few links cannot win. But it may have the newest log, and then votes for nobody else either.
+        while (candidates := self._linked_to_majority(peers)) != peers:
+            peers = candidates
+        return bool(peers)
+
+    def _linked_to_majority(self, peers: frozenset[int]) -> frozenset[int]:
+        """Return those of `peers` that make a majority together with the `peers` to which their links work."""
+
+        def votes_for(peer: int) -> int:
+            # A request and its reply travel on different connections, so a vote needs both directions.
+            return sum(self.broken_links.isdisjoint({(peer, other), (other, peer)}) for other in peers)
+
+        return frozenset(peer for peer in peers if further_failures_tolerated(len(self.voters), votes_for(peer)) >= 0)
+
+    def unreached_by(self, peer: int) -> list[int]:
+        """Return the voters to which the link from `peer` is broken."""
+        return sorted(target for source, target in self.broken_links if source == peer)
 
     def may_settle(self) -> bool:
         """Return whether the group has a problem that may go away by itself shortly, such as a running election."""
         if self.leader is None and _is_majority(running_peer_rows(self.rows), self.voters):
+            return True
+        if self.missing_connections:
             return True
         return any(found.keys() - ABSENT_PEER_PROBLEMS for found in self.problems.values())
 
@@ -260,9 +333,12 @@ class Health:
         return [group for gid, group in self.groups.items() if gid not in self.unused]
 
     def is_fine(self) -> bool:
-        """Return whether every shard is served, no peer of a group in use has a problem, and nothing is waiting for the
-        operator."""
-        works = all(group.leader is not None and not any(group.problems.values()) for group in self.used)
+        """Return whether every shard is served, no group in use has a broken link or a peer with a problem, and nothing
+        is waiting for the operator."""
+        works = all(
+            group.leader is not None and not any(group.problems.values()) and not group.broken_links
+            for group in self.used
+        )
         return works and self.routing is not None and not (self.unserved or any(step.is_due for step in self.steps))
 
     def election_s(self) -> float:

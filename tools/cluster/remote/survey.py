@@ -1,9 +1,9 @@
 """The health survey of a running cluster, for `shardkv status`. `shardkv.tools.cluster.remote.health` says what the
 peers' answers mean.
 
-If a problem may be transient, such as an election, a shard move or a lag, all peers are polled again for about
-`PROBLEM_GRACE_PERIOD_S`, or longer with long election timeouts. At the end a client reads each served shard, as a
-program would.
+If a problem may be transient, such as an election, a shard move, a lag or a missing connection, all peers are polled
+again for about `PROBLEM_GRACE_PERIOD_S`, or longer with long election timeouts. At the end a client reads each served
+shard, as a program would.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from shardkv.errors import KvError, Unavailable
 from shardkv.peer.status import PROBLEM_GRACE_PERIOD_S, PeerStatus
 from shardkv.places import peer_name
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.tools.cluster.remote.health import GroupHealth, Health, judge_group, unserved_shards
+from shardkv.tools.cluster.remote.health import GroupHealth, Health, MissingConnection, judge_group, unserved_shards
 from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, display_state, running_peer_rows
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_TIMEOUT_S, ControllerView, fetch_controller_view
@@ -38,6 +38,9 @@ from shardkv.tools.common.recovery_text import UnfinishedRecoveryRequest
 
 FIRST_POLL_BACKOFF_S = 0.1
 """The pause between the first two polls. It doubles after each poll, up to half of `STATUS_TIMEOUT_S`."""
+MAX_WAITS_FOR_CONNECTIONS = 3
+"""How often newly missing connections may start the wait anew. Without a limit, a peer that keeps restarting could make
+it endless."""
 
 
 async def survey(cluster: RunningCluster, situation: ClusterSituation) -> Health:
@@ -142,13 +145,18 @@ async def _poll_until_settled(cluster: RunningCluster, situation: ClusterSituati
     `Health.election_s`, and return its health. With `only`, wait just for that group.
 
     Followers get that long to reach the first commit index that their leader reported. A shard counts as unserved only
-    if it was unserved in every poll.
+    if it was unserved in every poll. A link counts as broken only if its connection was missing in every poll for
+    `PROBLEM_GRACE_PERIOD_S`, while both ends answered. That is longer than a dial and its backoff together, so a dial
+    that began while the other peer was down cannot be the reason.
     """
     goals: dict[int, int] = {}
     unserved: set[int] | None = None
+    broken_from: dict[MissingConnection, float] = {}
+    waits_left = MAX_WAITS_FOR_CONNECTIONS
     until, longer_s, pause_s = trio.current_time() + PROBLEM_GRACE_PERIOD_S, 0.0, FIRST_POLL_BACKOFF_S
     while True:
-        last = trio.current_time() >= until + longer_s
+        began = trio.current_time()
+        last = began >= until + longer_s
         health = await _poll_once(cluster, situation, goals)
         longer_s = max(longer_s, health.election_s())
         if health.routing is not None:
@@ -158,11 +166,26 @@ async def _poll_until_settled(cluster: RunningCluster, situation: ClusterSituati
             if gid not in goals and group.leader is not None:
                 goals[gid] = group.leader["commit"]
                 until, last = trio.current_time() + PROBLEM_GRACE_PERIOD_S, False
+        missing = {
+            one for gid, group in health.groups.items() if only in (None, gid) for one in group.missing_connections
+        }
+        grace_ends = trio.current_time() + PROBLEM_GRACE_PERIOD_S
+        if waits_left and missing - broken_from.keys():
+            until, last, waits_left = grace_ends, False, waits_left - 1
+        broken_from = {one: broken_from.get(one, grace_ends) for one in missing}
         watched = health if only is None else health.groups.get(only, health)
         if last or not watched.may_settle():
-            return health
+            return _with_broken_links(health, [one for one in missing if began >= broken_from[one]])
         await trio.sleep_until(min(until + longer_s, trio.current_time() + pause_s))
         pause_s = min(2 * pause_s, STATUS_TIMEOUT_S / 2)
+
+
+def _with_broken_links(health: Health, broken: Sequence[MissingConnection]) -> Health:
+    groups = {
+        gid: replace(group, broken_links=frozenset((one.source, one.target) for one in broken if one.gid == gid))
+        for gid, group in health.groups.items()
+    }
+    return replace(health, groups=groups)
 
 
 async def _poll_once(cluster: RunningCluster, situation: ClusterSituation, goals: Mapping[int, int]) -> Health:
