@@ -288,7 +288,7 @@ class RaftCore:
         match message:
             case RequestVote():
                 election.on_request_vote(state, sender, message, now)
-            case VoteReply(granted=True, pre=False) if state.doubt.reads_old_messages(state.now):
+            case VoteReply(granted=True, pre=False) if state.doubt.distrusts(message.wall_ms, state.guess_ms(), now):
                 state.mark("vote dropped after a pause")  # its time may be old; the candidate asks again
             case VoteReply():
                 # True means that this reply has completed a majority.
@@ -322,18 +322,26 @@ class RaftCore:
     def _on_leader_message(
         self, sender: PeerId, message: AppendEntries | Heartbeat | SnapshotChunk, now: float
     ) -> None:
+        state, doubt = self.state, self.state.doubt
         match message:
-            # A peer that has not heard the time since its pause must stay behind: only then is its guess of the time
-            # distrusted in an election, even after a crash. The leader finds the loss with its next heartbeat.
-            case AppendEntries() | SnapshotChunk() if self.state.doubt.time_is_guess:
-                self.state.mark("entries dropped after a pause")
-                follower.on_leader_contact(self.state, sender, now)
+            # Rule 8. The leader finds the loss with its next heartbeat.
+            case AppendEntries() if doubt.time_is_guess:
+                state.mark("entries dropped after a pause")
+                follower.on_leader_contact(state, sender, now)
+            # Only the last chunk changes the log. The leader repeats a chunk on a timer, so if it were dropped, each
+            # copy could arrive during another stall.
+            case SnapshotChunk(last=True) if doubt.time_is_guess:
+                state.mark("last chunk held after a pause")
+                doubt.held_chunk = message
+                follower.on_leader_contact(state, sender, now)
             case AppendEntries():
-                follower.on_append_entries(self.state, sender, message, now)
+                follower.on_append_entries(state, sender, message, now)
             case Heartbeat():
-                follower.on_heartbeat(self.state, sender, message, now)
+                follower.on_heartbeat(state, sender, message, now)
+                if (chunk := doubt.release_chunk()) is not None and chunk.term == state.term:
+                    follower.on_snapshot_chunk(state, sender, chunk, now)
             case SnapshotChunk():
-                follower.on_snapshot_chunk(self.state, sender, message, now)
+                follower.on_snapshot_chunk(state, sender, message, now)
 
     def _on_follower_reply(
         self, leader: Leader, sender: PeerId, message: AppendReply | HeartbeatReply | SnapshotReply, now: float

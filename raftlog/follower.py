@@ -148,7 +148,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
         state.loss.without_lease = (state.term, sender)
     # The time in a heartbeat that has waited is old. It is answered all the same, or a short stall would cost the leader
     # its majority.
-    if not state.doubt.reads_old_messages(now):
+    if not state.doubt.distrusts(message.time_ms, state.guess_ms(), now):
         state.doubt.heard_leader()
         # 0 means that the heartbeat carries no time.
         if message.time_ms:

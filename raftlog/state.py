@@ -596,7 +596,7 @@ class CoreState:
         """Begin to doubt the time if this peer's timer is so late that another peer may have timed out. A leader also
         adds a journal line."""
         if (late_s := now - self.call_due) > self.config.election_min_s - self.config.heartbeat_s:
-            self.doubt.woke(now)
+            self.doubt.woke(now - self.now, now)
             if isinstance(self.role, Leader):
                 self.note(f"{PAUSED_LINE_PREFIX}{round(1000 * late_s)}")
 

@@ -364,7 +364,11 @@ MACHINES = (
     Mutant(
         "old-heartbeats-tell-the-time",
         "a peer believes the time in the heartbeats that waited through its pause, and sets the group's time back",
-        (Edit("shardkv.raftlog.follower", "    if not state.doubt.reads_old_messages(now):", "    if True:"),),
+        (
+            Edit(
+                "shardkv.raftlog.follower", "not state.doubt.distrusts(message.time_ms, state.guess_ms(), now)", "True"
+            ),
+        ),
     ),
     Mutant(
         "woken-leader-knows-the-time",

@@ -3,7 +3,15 @@
 import pytest
 
 from shardkv.raftlog.leadership import PROBE_BYTES_MAX
-from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, RequestVote, VoteReply
+from shardkv.raftlog.messages import (
+    AppendEntries,
+    AppendReply,
+    Heartbeat,
+    HeartbeatReply,
+    RequestVote,
+    SnapshotChunk,
+    VoteReply,
+)
 from shardkv.raftlog.state import EntriesWanted
 from shardkv.raftlog.types import LogId
 from tests.raftlog.lone_core import LoneCore, entry
@@ -75,6 +83,65 @@ def test_a_peer_that_stalls_again_and_again_believes_a_heartbeat_only_after_some
         lone.hear(1, Heartbeat(1, 0, time_ms=1100 + turn))
         lone.pause(0.25)
     assert believed == [1000, 1104]
+
+
+def count_time(lone):
+    """The peer's own count of the group's time is 1000 at the time 0."""
+    lone.state.guess_ms = lambda: 1000 + round(1000 * lone.now)
+
+
+@pytest.mark.parametrize(
+    ("paused_s", "lag_ms", "is_believed"), [(5, 200, True), (5, -400, True), (5, 201, False), (5.125, 0, False)]
+)
+def test_a_woken_follower_believes_a_time_that_has_kept_up_with_its_own_count(paused_s, lag_ms, is_believed):
+    lone, believed = follower()
+    count_time(lone)
+    lone.pause(paused_s)
+    time_ms = lone.state.guess_ms() - lag_ms
+    lone.hear(1, Heartbeat(1, 0, time_ms=time_ms))
+    lone.hear(1, APPEND)
+    assert (believed, lone.last) == (([1000, time_ms], 3) if is_believed else ([1000], 2))
+    assert ("entries dropped after a pause" in lone.state.marks) != is_believed
+
+
+def test_short_runs_add_up_until_what_has_waited_through_a_long_pause_is_read():
+    lone, believed = follower()
+    count_time(lone)
+    lone.pause(30)
+    for _ in range(5):
+        assert believed == [1000]
+        lone.hear(1, Heartbeat(1, 0, time_ms=lone.state.guess_ms()))
+        lone.pause(2)
+    assert believed == [1000, 39_000]
+
+
+@pytest.mark.parametrize(("lag_ms", "leads"), [(200, True), (201, False)])
+def test_a_woken_candidate_counts_a_vote_whose_time_has_kept_up(lag_ms, leads):
+    lone = LoneCore()
+    count_time(lone)
+    lone.time_out()
+    lone.hear(1, VoteReply(2, True, pre=True))
+    lone.pause(2)
+    lone.hear(1, VoteReply(2, True, False, 0, lone.state.guess_ms() - lag_ms))
+    assert lone.leads == leads and ("vote dropped after a pause" in lone.state.marks) != leads
+
+
+@pytest.mark.parametrize("next_term", [1, 2])
+def test_a_woken_follower_holds_back_the_last_chunk_of_a_snapshot_until_it_has_heard_the_time(next_term):
+    lone, _ = follower()
+    first, last = (SnapshotChunk(1, (1, LogId(1, 9)), lone.state.membership, n, n == 1, b"", 0) for n in range(2))
+
+    def passed_on(sender, message):
+        lone.hear(sender, message)
+        return [envelope.message for envelope in lone.got("snapshots")]
+
+    lone.pause(30)
+    assert [passed_on(1, one) for one in (first, last, Heartbeat(1, 0, time_ms=1100))] == [[first], [], []]
+    assert lone.state.marks["last chunk held after a pause"] == 1
+    lone.pass_time(0.125)
+    heartbeat = Heartbeat(next_term, 0, time_ms=31_125)
+    assert passed_on(next_term, heartbeat) == ([last] if next_term == 1 else []), "only for the leader that has sent it"
+    assert passed_on(next_term, heartbeat) == []
 
 
 def test_a_candidate_notices_a_pause_within_a_long_election_timeout():

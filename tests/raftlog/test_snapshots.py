@@ -356,6 +356,22 @@ def test_a_peer_that_is_gone_does_not_keep_the_log_for_ever() -> None:
 
 
 @pytest.mark.medium
+def test_a_follower_that_stalls_again_and_again_gets_its_snapshot() -> None:
+    async def body(world: SimWorld) -> None:
+        behind = Behind(world, replace(LIMITS, snapshot_chunks=20, snapshot_patience_s=10.0))
+        await behind.fall(rows=20)
+        behind.group.start(behind.late)
+        for _ in range(5):
+            await trio.sleep(0.09)
+            behind.group.pause(behind.late)
+            await trio.sleep(0.9)
+            behind.group.resume(behind.late)
+        assert behind.group.peers[behind.late].node.core.state.snapshots_installed == 1
+
+    simulate(body, seed=1, net=NetConditions(delay_s=(0.004, 0.006)))
+
+
+@pytest.mark.medium
 def test_a_snapshot_arrives_however_long_it_takes() -> None:
     """A transfer that makes progress is not given up for its age."""
 

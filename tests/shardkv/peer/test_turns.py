@@ -14,6 +14,7 @@ from shardkv.peer.host import host_replica
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.raftlog.backlog import LONG_APPLY_BACKLOG_AGE_S
 from shardkv.raftlog.machine import Operation
+from shardkv.raftlog.messages import Envelope, Heartbeat
 from shardkv.raftlog.net import access
 from shardkv.raftlog.node import FOLLOWER_APPLY_BATCH_BYTES, FOLLOWER_APPLY_DELAY_S
 from shardkv.raftlog.sessions import Sessions
@@ -23,7 +24,6 @@ from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
-from tests.raftlog.lone_core import pass_time_until
 from tests.support.peers import single_peer_settings, wait_until_leader
 
 
@@ -220,8 +220,10 @@ def test_a_follower_that_was_paused_while_it_gathered_takes_the_next_entries() -
         assert node.rsm.applied.index < node.core.state.delivered
         clock = node.clock
         node.clock = lambda: clock() + 2 * LONG_APPLY_BACKLOG_AGE_S
-        pass_time_until(node.core, node.clock())
-        node.at_once(node.deliver)([envelope for envelope in sent if envelope.to == node.core.state.me])
+        state = node.core.state
+        # Without a current time, a woken follower would drop the entries for another reason.
+        heartbeat = Envelope(leader.core.state.me, state.me, Heartbeat(state.term, 0, time_ms=leader.time_ms()))
+        node.at_once(node.deliver)([heartbeat, *(envelope for envelope in sent if envelope.to == state.me)])
         assert node.core.state.log.last == leader.core.state.log.last
 
     simulate(body)
