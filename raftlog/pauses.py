@@ -53,7 +53,7 @@ class PauseDoubt:
         # In a long pause the group's time may have run fast, so that an old time would agree with this peer's count.
         if self._long_pause_left_s > 0:
             return True
-        # Waiting only makes a time earlier, so believing one never makes a key expire early.
+        # Waiting only makes a time earlier, so believing one never puts the group's time ahead.
         return not 0 < own_count_ms <= time_ms + HARMLESS_LAG_MS
 
     def advance(self, before: float, now: float) -> None:
