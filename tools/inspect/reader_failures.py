@@ -38,7 +38,7 @@ class ProcessIdTaken(Failure):
             "which LMDB does not allow. Run the command again, or in the peer's container",
             EXIT_UNREACHABLE,
         )
-        self.resume: dict[str, int] = {}
+        self.resume: dict[str, object] = {}
         """The options with which a new reader continues an answer that has begun, if the query has such options."""
 
 

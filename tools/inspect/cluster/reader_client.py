@@ -81,8 +81,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     """Run the query `verb` of `shardkv.tools.inspect.verbs` on `places` in a new process, and yield the rows of its
     answer. Raises `Unreadable`, possibly after some rows."""
     need_linux_or_macos("reading a peer's disk")
-    has_begun = False
     for attempt in range(1, MAX_PROCESS_IDS + 1):
+        has_begun = False
         try:
             with closing(_ask_one_reader(verb, places, options)) as rows:
                 for row in rows:

@@ -57,6 +57,22 @@ class LogTail:
         """Continue from the same position in `engine`, after the log was reopened."""
         self._engine, self._txnid = engine, -1
 
+    def export_shown(self) -> Row:
+        """Return what was shown so far, for `import_shown` in another process. The terms of the entries are given as
+        ranges [first index, last index, term], because a list of all entries would not fit into a request."""
+        ranges: list[list[int]] = []
+        for index, term in self._seen.items():
+            if ranges and ranges[-1][1:] == [index - 1, term]:
+                ranges[-1][1] = index
+            else:
+                ranges.append([index, index, term])
+        return {"ranges": ranges, "highest": self._highest}
+
+    def import_shown(self, shown: Row) -> None:
+        """Take over the result of `export_shown`, so that entries which replace those are shown too."""
+        self._seen = {index: term for first, last, term in shown["ranges"] for index in range(first, last + 1)}
+        self._highest = shown["highest"]
+
     def poll(self) -> Iterator[Row | Entry]:
         """Yield new entries, and {event: truncated | compacted | unreadable, from, to}.
 
@@ -146,12 +162,14 @@ class LogTail:
         return index <= before
 
 
-def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
+def follow(directory: Path, first: int | None = None, shown: Row | None = None) -> Iterator[Row]:
     """Yield the entries of the log in `directory` as they are appended, with the fields of `log --json` plus `again`.
 
     `again` means that the index was shown before, with another entry. Objects {event: following | truncated | compacted
     | unreadable | stopped | started | idle} are mixed in. An idle event is sent every second, so that this process
     notices when its reader is gone. It runs until the parent process exits. Raises `StoreError`.
+
+    `shown` comes from the process that this one replaces (`LogTail.export_shown`).
     """
     with ExitStack() as opened:
         files = _log_inodes(directory)
@@ -160,6 +178,8 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
             return peer, display_style_of(peer), LogTail(peer.log, first)
 
         peer, style, tail = _open_log_and_read(directory, opened, begin)
+        if shown is not None:
+            tail.import_shown(shown)
         name, running = peer.name, peer.running
         # `style.members` looks up earlier entries in `peer.log`, which `_reopen` closes.
         formatter = replace(style, members=None).make_formatter()
@@ -199,7 +219,7 @@ def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
     try:
         _open_log_and_read(directory, opened, lambda peer: tail.switch_engine(peer.log))
     except ProcessIdTaken as taken:  # the peer has started with this process's id
-        taken.resume = {"first": tail.next}
+        taken.resume = {"first": tail.next, "shown": tail.export_shown()}
         raise
 
 

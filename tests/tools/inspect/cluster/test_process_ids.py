@@ -2,12 +2,13 @@
 
 import os
 from contextlib import ExitStack, closing
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
 from shardkv import disks
-from shardkv.raftlog.storage import LOG_TABLES, append_entries
+from shardkv.raftlog.storage import LOG_TABLES, append_entries, index_key
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.fork_server import StartRequest
@@ -88,9 +89,10 @@ def test_the_verdict_suspects_no_peer(running, monkeypatch):
     assert not verdict.suspects and any("another container" in finding.text for finding in verdict.findings)
 
 
-def test_follow_goes_on_if_the_peer_starts_with_its_id(peer, monkeypatch):
+@pytest.mark.parametrize("free_reader", [2, 3])  # another `follow` may have the next id
+def test_follow_goes_on_if_the_peer_starts_with_its_id(peer, monkeypatch, free_reader):
     with ExitStack() as taken, closing(ask("follow", peer, first=LAST)) as answer:
-        before_each_reader(monkeypatch, lambda number: number == 2 and taken.close())
+        before_each_reader(monkeypatch, lambda number: number == free_reader and taken.close())
         entries = (row["index"] for row in answer if "event" not in row)
         assert next(entries) == LAST
         taken.enter_context(taken_process_ids(peer / "log", 1, os.getpid() - 1))
@@ -99,6 +101,24 @@ def test_follow_goes_on_if_the_peer_starts_with_its_id(peer, monkeypatch):
             with log.write() as txn:
                 append_entries(txn, [entry(LAST + 1)])
             assert next(entries) == LAST + 1
+
+
+def test_the_new_reader_of_follow_shows_entries_that_replace_those_of_the_old_one(peer, monkeypatch):
+    with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
+        append_entries(txn, [entry(LAST + 1, 3), entry(LAST + 2, 3)])
+    with ExitStack() as taken, closing(ask("follow", peer, first=LAST)) as answer:
+        rows = (row for row in answer if row.get("event") not in ("following", "idle", "started", "stopped"))
+        assert [next(rows)["index"] for _ in range(3)] == [LAST, LAST + 1, LAST + 2]
+        taken.enter_context(taken_process_ids(peer / "log", 1, os.getpid() - 1))
+        taken.enter_context(taken_process_ids(peer / "log", os.getpid() + 1, ALL_IDS[1]))
+        before_each_reader(monkeypatch, lambda number: taken.close())
+        with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log:
+            with log.write() as txn:
+                txn.delete_range("entries", index_key(LAST + 1), None)
+                append_entries(txn, [entry(LAST + offset, 4) for offset in (1, 2, 3)])
+            assert next(rows) == {"event": "truncated", "from": LAST + 1, "to": LAST + 2}
+            shown = [(row["index"], row["term"], row["again"]) for row in islice(rows, 3)]
+            assert shown == [(LAST + 1, 4, True), (LAST + 2, 4, True), (LAST + 3, 4, False)]
 
 
 def test_follow_needs_no_list_of_locks_which_hides_other_containers(peer, monkeypatch):
