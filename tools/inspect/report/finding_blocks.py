@@ -102,7 +102,7 @@ def _summarize_rollbacks(block: Sequence[Finding], verdict: Verdict) -> Finding:
     if len(block) == 1:
         return first
     names = [name for found in block for name in found.suspects]
-    who = f"all {len(names)} peers" if len(names) == len(verdict.peers) else join_words(names)
+    who = f"all {len(names)} peers" if len(names) == len(verdict.peers) > 2 else join_words(names)
     text = f"{who} {'went' if first.severity == 'fault' else 'may have gone'} back in time"
     # The text of a finding about no single place only names its peers.
     example = () if first.place == WHOLE_CLUSTER_PLACE else (finding_title(first, verdict),)
