@@ -79,7 +79,7 @@ class SmallFiles:
         self._trouble: Callable[[str], None] = lambda text: None
 
     def read(self, name: str) -> bytes:
-        """Return the contents of a file, or those that an earlier replica could not write yet. Raises `OSError`."""
+        """Return the contents of a file, or the newer ones that are not durable yet. Raises `OSError`."""
         return self._pending[name] if name in self._pending else (self._directory / name).read_bytes()
 
     def store(self, name: str, data: bytes) -> None:
@@ -114,14 +114,14 @@ class SmallFiles:
         self._has_task = False
 
     async def _write_pending(self) -> None:
-        batch, self._pending = self._pending, {}
-        try:
-            errors = await trio.to_thread.run_sync(
-                _replace_all, self._directory, batch, self._errors, abandon_on_cancel=True, limiter=self._one_thread
-            )
-            batch = {name: batch[name] for name in errors}
-        finally:  # also if this is cancelled, since nobody learns how an abandoned write ends
-            self._pending = batch | self._pending
+        # A file stays pending until it is durable: `read` needs it, and nobody learns how an abandoned write ends.
+        batch = dict(self._pending)
+        errors = await trio.to_thread.run_sync(
+            _replace_all, self._directory, batch, self._errors, abandon_on_cancel=True, limiter=self._one_thread
+        )
+        for name, data in batch.items():
+            if name not in errors and self._pending[name] == data:
+                del self._pending[name]
         if errors and not self._errors:
             name, error = next(iter(errors.items()))
             self._trouble(f"cannot write {self._directory / name}, so a restart may find it outdated: {error.strerror}")

@@ -149,6 +149,20 @@ async def test_an_abandoned_write_does_not_replace_a_newer_one(tmp_path, disk):
     assert contents(tmp_path / "tokens") == b"new"
 
 
+async def test_what_is_being_written_is_read_and_a_newer_list_follows_it(tmp_path, disk):
+    (tmp_path / "tokens").write_bytes(b"revoked")
+    files = SmallFiles(tmp_path)
+    disk.works.clear()
+    async with trio.open_nursery() as tasks:
+        files.start(tasks, print)
+        files.store("tokens", b"first")
+        await eventually(lambda: disk.begun)
+        seen = files.read("tokens")
+        files.store("tokens", b"second")
+        disk.works.set()
+    assert (seen, contents(tmp_path / "tokens")) == (b"first", b"second")
+
+
 # --- a whole peer ----------------------------------------------------------------------------------------------------
 
 
