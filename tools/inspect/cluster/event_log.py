@@ -266,7 +266,8 @@ class _Summarizer:
 
     def _begin_run(self, boot: int, *, is_from_stop: bool) -> None:
         self._boot, self._boot_ms, self._is_from_stop = boot, self._now_ms, is_from_stop
-        self._first_ms = self._first_ms or self._now_ms
+        if is_from_stop or not self._lacks_start:  # a start whose number cannot be read shows nothing
+            self._first_ms = self._first_ms or self._now_ms
         self._runs[boot] = LoggedRun(self._now_ms)
         self._running = True
 

@@ -156,7 +156,8 @@ def test_any_event_dates_a_run_and_shows_that_a_traceback_was_survived(tmp_path:
 
 @pytest.mark.parametrize(("boot", "is_start"), [(3, True), (None, True), ("3", False), (3.0, False)])
 def test_a_start_whose_number_cannot_be_read_does_not_count(tmp_path: Path, boot: object, is_start: bool) -> None:
-    assert write_and_read(tmp_path, as_line(start_event(0, 3) | {"boot": boot})).lacks_start != is_start
+    summary = write_and_read(tmp_path, as_line(start_event(0, 3) | {"boot": boot}))
+    assert summary.lacks_start != is_start and bool(summary.first_ms) == is_start
 
 
 def test_a_byte_order_mark_does_not_hide_the_first_start(tmp_path: Path) -> None:
