@@ -405,6 +405,21 @@ def test_a_broken_link_warns_only_of_the_stop_after_which_no_leader_can_be_elect
     assert [_quorum_warning_without_peer(group, peer) for peer in range(5)] == [""] * 5  # peer 3 reaches both ends
 
 
+def test_no_peer_is_removed_if_broken_links_keep_the_others_from_electing_a_leader():
+    def group_with(size, *links):
+        return settled(with_broken_links(size, *links), KnownPeers([address(0, 0)]), 1).groups[1]
+
+    with pytest.raises(Refused, match=r"cannot elect a leader: server-1-1 cannot connect to server-1-2$"):
+        refuse_if_quorum_needs_peer(group_with(3, (1, 2)), 0)
+    with pytest.raises(Refused, match="1-1 cannot connect to server-1-2 or server-1-3; server-1-3 cannot connect to"):
+        refuse_if_quorum_needs_peer(group_with(4, (1, 2), (1, 3), (3, 2)), 0)
+
+    # Two voters are a majority of the three that stay, but not of all four.
+    group = group_with(4, (1, 2), (1, 3))
+    refuse_if_quorum_needs_peer(group, 0)
+    assert "cannot elect a leader" in _quorum_warning_without_peer(group, 0)
+
+
 @pytest.mark.parametrize("retired", [frozenset(), frozenset({1})])
 def test_a_group_that_the_file_has_given_up_is_unused_also_without_a_configuration(retired):
     peers = FakePeers({0: [0]})

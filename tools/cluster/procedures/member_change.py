@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 import trio
 
@@ -147,10 +148,14 @@ class MemberChange:
 def refuse_if_quorum_needs_peer(group: GroupHealth, peer: int) -> None:
     """Raise `Refused` if `group` would have no working majority without `peer`, unless it has no leader, or `peer` is
     not a working voter or is the only voter. The leader checks this too, at the moment of the change, but it also
-    counts voters that answer while they are far behind or have diverged."""
+    counts voters that answer while they are far behind or have diverged, and it cannot see their broken links."""
     staying = group.voters - {peer}
-    if group.leader is None or peer not in group.working or not staying or group.survives(removed=peer) >= 0:
+    if group.leader is None or peer not in group.working or not staying:
         return
+    if group.survives(removed=peer) >= 0:
+        if replace(group, voters=staying).could_elect_without(peer):
+            return
+        raise Refused(no_election_text(group, peer))
     problems = ", ".join(
         f"{peer_name(group.gid, other)} ({min(group.problems[other].keys() - PROBLEMS_THAT_STILL_VOTE).value})"
         for other in sorted(staying - group.working)
@@ -159,3 +164,12 @@ def refuse_if_quorum_needs_peer(group: GroupHealth, peer: int) -> None:
         f"without {peer_name(group.gid, peer)}, only {len(staying & group.working)} of {len(staying)} voters would work, "
         f"which is no majority: first bring back or remove {problems}"
     )
+
+
+def no_election_text(group: GroupHealth, peer: int) -> str:
+    """Return the message that `group` cannot elect a leader without `peer`. It names the others' broken links."""
+    gid, links = group.gid, []
+    for source in sorted(group.voters - {peer}):
+        if targets := [peer_name(gid, target) for target in group.unreached_by(source) if target != peer]:
+            links.append(f"{peer_name(gid, source)} cannot connect to {' or '.join(targets)}")
+    return f"without {peer_name(gid, peer)}, group {gid} cannot elect a leader: {'; '.join(links)}"

@@ -41,7 +41,7 @@ from shardkv.tools.cluster.procedures.added_peer_files import (
     write_certificates,
     write_new_peer_settings,
 )
-from shardkv.tools.cluster.procedures.member_change import MEMBERS_POLL_S, MemberChange
+from shardkv.tools.cluster.procedures.member_change import MEMBERS_POLL_S, MemberChange, no_election_text
 from shardkv.tools.cluster.procedures.replacement import disk_creation_lock
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, is_vacant
 from shardkv.tools.cluster.remote.health import GroupHealth
@@ -325,17 +325,7 @@ def _quorum_warning_without_peer(group: GroupHealth, peer: int) -> str:
         return _unknown_majority_text(group.gid, peer, refusal)
     if all(row["peer"] != peer for row in running_peer_rows(group.members)):
         return ""
-    return _no_election_text(group, peer) if has_majority else _no_majority_text(group, peer)
-
-
-def _no_election_text(group: GroupHealth, peer: int) -> str:
-    gid = group.gid
-    links = ", ".join(
-        f"{peer_name(gid, source)} cannot connect to {peer_name(gid, target)}"
-        for source, target in sorted(group.broken_links)
-        if peer not in (source, target)
-    )
-    return f"without {peer_name(gid, peer)}, group {gid} cannot elect a leader: {links}"
+    return no_election_text(group, peer) if has_majority else _no_majority_text(group, peer)
 
 
 def _no_majority_text(group: GroupHealth, peer: int) -> str:
