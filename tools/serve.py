@@ -55,7 +55,7 @@ from shardkv.peer.output import run_with_queued_output, wait_for_output
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
-from shardkv.store.directory import chown_new_paths_like_parent
+from shardkv.store.directory import make_directory
 from shardkv.systems import end_on_sigint, make_sigterm_fatal_if_pid_1, restore_sigint_handler
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_shard_count_mismatch
 from shardkv.tools.cluster.files.toml_file import SettingsError, permission_warning
@@ -402,8 +402,7 @@ def _create_first_disk(settings: PeerSettings, create: Callable[[PeerSettings], 
     """Carry out `--new`. Raises `CannotOpen` if the directory has the data of this peer or of another one."""
     from shardkv.tools.cluster.files.peer_directory import refuse_foreign_directory, refuse_new_peer_with_data
 
-    with chown_new_paths_like_parent(*reversed(settings.directory.parents)):
-        settings.directory.parent.mkdir(parents=True, exist_ok=True)
+    make_directory(settings.directory.parent, mode=0o777)  # peers of other users may share it
     refuse_new_peer_with_data(settings)
     refuse_foreign_directory(settings)
     create(settings)

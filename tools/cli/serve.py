@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
-from shardkv.store.directory import chown_new_paths_like_parent
+from shardkv.store.directory import make_directory
 from shardkv.tools.cli.common import json_option, one_line_errors, print_json
 from shardkv.tools.cli.legacy import OLD_OPTION_NAMES, RenamedOption
 from shardkv.tools.cluster.files.setting_table import (
@@ -172,8 +172,7 @@ def _write_cluster_files(folder: Path, manifest: Manifest, certificates: dict[st
                 fail(
                     f"{folder / name} exists already: use another --out, and put your own files there later", EXIT_USAGE
                 )
-        with chown_new_paths_like_parent(*reversed(folder.parents), folder):
-            folder.mkdir(parents=True, exist_ok=True)
+        make_directory(folder, mode=0o777)
         ignore_in_git(folder, quietly=True)
         try:
             for name, text in certificates.items():

@@ -43,7 +43,7 @@ from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.shell import command
-from shardkv.store.directory import chown_new_paths_like_parent, list_non_ignored_names, sync_directory
+from shardkv.store.directory import chown_new_paths_like_parent, list_non_ignored_names, make_directory, sync_directory
 from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, RESERVE_BYTES
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.errors import ClusterError, DirectoryBusy, ProgressCallback, TooFewPeers, WrongCall
@@ -213,8 +213,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             need_manifest(self.folder)
         elif not (self.folder / MANIFEST_FILE).exists():
             refuse_store_or_peer_directory(self.folder)
-        with chown_new_paths_like_parent(*reversed(self.folder.parents), self.folder):
-            self.folder.mkdir(parents=True, exist_ok=True)
+        make_directory(self.folder, mode=0o777)
         try:
             lock = take_lock(self.folder / CLUSTER_LOCK_FILE)
         except LockHeld:

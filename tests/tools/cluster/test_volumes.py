@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 import subprocess
 import sys
 from pathlib import Path
@@ -18,7 +19,10 @@ from shardkv.tools.backup.folder import require_empty_folder
 from shardkv.tools.cluster.files.claim import non_cluster_file_names
 from shardkv.tools.cluster.files.peer_directory import has_no_peer_data, set_aside
 from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import has_data
+from shardkv.tools.inspect.copies.repair import repair_peer
+from shardkv.tools.serve import _create_first_disk
 from tests.support.cli import call
 
 SERVICE = 4711, 4712
@@ -69,6 +73,32 @@ def test_the_owners_lock_is_not_written_through_a_link(tmp_path: Path) -> None:
     with pytest.raises(OSError, match="symbolic links"):
         take_ownership(tmp_path)
     assert (tmp_path / "other").read_text() == "kept"
+
+
+@pytest.mark.parametrize("command", ["serve --new", "up", "init", "repair"])
+def test_the_folders_that_a_command_creates_above_its_data_are_durable(tmp_path: Path, monkeypatch, command) -> None:
+    folder, synced = tmp_path / "srv/shardkv/data", set()
+
+    def note_names(handle: int) -> None:
+        if stat.S_ISDIR(os.fstat(handle).st_mode):
+            synced.update(entry.name for entry in os.scandir(handle))
+
+    monkeypatch.setattr("shardkv.store.directory.sync_descriptor", note_names)
+    manifest = Layout().local_manifest()
+    if command == "serve --new":
+        _create_first_disk(manifest.settings(folder, 1, 0), create_peer_directory)
+    elif command == "up":
+        with LocalCluster(folder).locked():
+            pass
+    elif command == "init":
+        run("init", "--out", folder, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
+    else:
+        create_peer_directory(settings := manifest.settings(tmp_path / "old", 1, 0))
+        repair_peer(settings.directory, folder / "repaired", unsafe=False)
+    assert synced >= {"srv", "shardkv", "data"}
+    (ordinary := tmp_path / "ordinary").mkdir()
+    if command != "repair":  # the peers' users must be able to reach their own files
+        assert {path.stat().st_mode for path in (folder, *folder.parents[:2])} == {ordinary.stat().st_mode}
 
 
 @as_root

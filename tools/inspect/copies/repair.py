@@ -56,7 +56,7 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import REPAIR_JOURNAL_PREFIX, ZERO_LOG_ID, HardState, LogId, Membership, VotingMode
 from shardkv.store.data_file import check_meta_pages, read_file_sizes
-from shardkv.store.directory import DATA_FILE, chown_new_paths_like_parent, has_owner, sync_file
+from shardkv.store.directory import DATA_FILE, chown_new_paths_like_parent, has_owner, make_directory, sync_file
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.semaphores import remove_unused_semaphores_below
@@ -211,8 +211,7 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], new: Path
     """Copy log/ and state/ to temporary directories beside `new`, and open the copies. A truncated file is padded to
     the size that its meta pages give."""
     beside = new.absolute().parent
-    with chown_new_paths_like_parent(*reversed(beside.parents), beside):
-        beside.mkdir(0o700, parents=True, exist_ok=True)
+    make_directory(beside)
     engines: dict[str, LmdbEngine] = {}
     stamps: dict[str, Stamp] = {}
     envs: dict[str, DamagedEnvironment] = {}
