@@ -156,6 +156,8 @@ UNLESS_NEW_DISKS_CAVEAT = ", unless they were new disks whose first start is not
 HOT_COPIES_WARNING = (
     "But first see the note on the peers that may be old too. If they are, these steps may lose writes."
 )
+# systemd's journal keeps the lines, so the next save would bring the finding back.
+DO_NOT_GATHER_AGAIN = "Do not gather those lines again."
 NO_SOUND_PEER_ADVICE = (
     "Keep it stopped, and put its newest directory back. If that is lost, follow the note on the other peers, "
     "which may be old too, and inspect again."
@@ -264,7 +266,7 @@ def maybe_hot_copies(signs: Mapping[str, str]) -> Finding:
     )
     advice = (
         "Keep any newer directories. Compare the latest writes with what your clients know. "
-        "Then stop these peers, and move their files out of logs/."
+        f"Then stop these peers, and move their files out of logs/. {DO_NOT_GATHER_AGAIN}"
     )
     return Finding("note", "went-back", WHOLE_CLUSTER_PLACE, text, tuple(signs), tuple(signs.values()), cause, advice)
 
@@ -282,7 +284,7 @@ def all_on_stale_disks(
     advice = (
         "If you have the newer directories, keep them: add their paths to `shardkv inspect lost DIR`, which "
         "lists the lost writes. Putting them back loses what was written since. "
-        "If you have restored a backup on purpose, stop the peers, and move their files out of logs/."
+        f"If you have restored a backup on purpose, stop the peers, and move their files out of logs/. {DO_NOT_GATHER_AGAIN}"
     )
     return Finding(
         "fault", "rolled-back", group.place, text, tuple(evidence), tuple(evidence.values()), OLD_COPY_CAUSE, advice
@@ -295,7 +297,7 @@ def majority_on_stale_disks(group: ReplicaGroup, suspects: tuple[str, ...], *, i
     text = f"most of its peers were started on old copies{doubt}: no disk shows whether acknowledged writes were lost"
     advice = (
         "Compare the latest writes with what your clients know. "
-        "Then move these peers' files out of logs/ while they are stopped."
+        f"Then move these peers' files out of logs/ while they are stopped. {DO_NOT_GATHER_AGAIN}"
     )
     return Finding("unchecked", "went-back", group.place, text, suspects, advice=advice)
 

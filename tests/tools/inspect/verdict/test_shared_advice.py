@@ -63,6 +63,7 @@ def test_the_verdict_on_six_old_peers_fits_24_rows_of_80_columns(
         write_event_log(folder, name, STARTED, {"event": "leader", "term": 3}, STOPPED)
     out = run(folder)[1]
     assert f"\n{title}" in out and out.count("likely cause:") == 1
+    assert ("out of logs/" in out) == ("Do not gather those lines again." in out)
     listed = json.loads(run(folder, "--json")[1])["findings"]
     assert sum(bool(found["cause"] and found["advice"]) for found in listed) == findings
     whole = run(folder, "--html", "page.html")[1]
