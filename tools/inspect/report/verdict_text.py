@@ -156,8 +156,7 @@ def _worst_incidents_and_latest_outages(incidents: Sequence[Incident]) -> list[I
     return [*worst, *(one for one in latest if one not in worst)]
 
 
-def _incident_lines(verdict: Verdict) -> Iterator[str]:
-    incidents = distinct_incidents(verdict.incidents)
+def _incident_lines(incidents: Sequence[Incident]) -> Iterator[str]:
     listed = _worst_incidents_and_latest_outages(incidents)
     # Outages rank higher, but must not hide what the user has had searched for.
     worst_by_kind = {one.kind: one for one in reversed(incidents)}
@@ -199,8 +198,9 @@ def verdict_lines(verdict: Verdict, further: str | None = None, caveats: Iterabl
     # If all disks are old, their incidents and positions are those of the copy, and would push the advice off the screen.
     is_brief = further is not None and are_all_peers_old(verdict)
     yield headline(verdict)
-    if not is_brief:
-        yield from _incident_lines(verdict)
+    # But the cluster may run on those disks, so an outage that has not ended is always shown.
+    incidents = distinct_incidents(verdict.incidents)
+    yield from _incident_lines([one for one in incidents if not is_brief or (one.kind == "outage" and one.ongoing)])
     yield from unrecorded_outage_caveat(verdict)
     if is_brief:
         yield "--html FILE adds each peer's evidence, the incidents, and the lesser notes."

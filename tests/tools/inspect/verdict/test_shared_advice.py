@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,10 @@ from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.verdict_commands import _wrap_line
 from shardkv.tools.inspect.checks.findings import Finding, Verdict
+from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.report.verdict_page import verdict_page
 from shardkv.tools.inspect.report.verdict_text import verdict_lines
+from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire.protocol import Put
 from tests.support.disks import start_event, write_event_log
 from tests.tools.inspect.helpers import run
@@ -74,6 +77,16 @@ def test_the_verdict_on_six_old_peers_fits_24_rows_of_80_columns(
         terminal.setattr("sys.stdout.isatty", lambda: True)
         rows = "\n".join(map(_wrap_line, out.splitlines())).splitlines()
     assert len(rows) <= 24 and max(map(len, rows)) <= 80
+
+
+def test_the_brief_verdict_keeps_an_outage_that_has_not_ended(tmp_path: Path) -> None:
+    write_six_peers(tmp_path, [START], STARTED, STOPPED)
+    over = Incident("outage", "The controllers were down", "", (0,))
+    lasting = Incident("outage", "Group 1 is down now", "", (1,), ongoing=True)
+    verdict = replace(judge([tmp_path]), incidents=(over, lasting))
+    lines = list(verdict_lines(verdict, "shardkv inspect DIR --html FILE"))
+    assert "note  all 6 peers may have gone back in time" in lines
+    assert [line for line in lines if line.startswith("incident")] == ["incident  Group 1 is down now"]
 
 
 def died(name: str, advice: str, cause: str = "a full disk") -> Finding:
