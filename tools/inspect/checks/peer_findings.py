@@ -240,8 +240,8 @@ def event_logs_without_beginning(first_starts: Mapping[Path, int]) -> Finding:
 
 
 def describe_event_logs(summaries: Sequence[EventLogSummary | None]) -> str:
-    """Return a sentence that says whether logs/ was read, from when on, and what cannot show otherwise. `summaries` has
-    an item for each peer."""
+    """Return sentences that say whether logs/ was read, for which period, and what cannot show otherwise. `summaries`
+    has an item for each peer."""
     unseen = "a rollback of a whole group, or an error that ended a peer, may not show"
     read = [events for events in summaries if events and not events.unreadable]
     if not read:
@@ -254,7 +254,10 @@ def describe_event_logs(summaries: Sequence[EventLogSummary | None]) -> str:
     since = format_time(max(cut_ms, default=min(events.first_ms for events in usable)))
     if len(usable) < len(summaries):
         return f"logs/ covers only {len(usable)} of {len(summaries)} peers, back to {since}, so {unseen}."
-    return f"logs/ was read, but goes back only to {since}." if cut_ms else f"logs/ was read, and goes back to {since}."
+    reach = "but goes back only" if cut_ms else "and goes back"
+    # A service's output may have been saved long ago, and then shows no rollback to a later copy.
+    until = format_time(max(events.last_ms for events in usable))
+    return f"logs/ was read, {reach} to {since}. Its last event is from {until}."
 
 
 def maybe_hot_copies(signs: Mapping[str, str]) -> Finding:

@@ -86,6 +86,7 @@ class EventLogSummary:
     `runs` has the latest run for each number of a start. `late_start` is the number of the file's first start if
     earlier ones are missing, and otherwise 0. `first_ms` is the time of the first start or numbered stop, or 0.
     If `is_from_stop`, the file lacks the latest start, and `boot` and `time_ms` are those of that run's stop.
+    `last_ms` is the time of the file's last event.
     """
 
     file: Path
@@ -101,6 +102,7 @@ class EventLogSummary:
     late_start: int = 0
     first_ms: int = 0
     is_from_stop: bool = False
+    last_ms: int = 0
 
 
 def read_event_log(directory: Path) -> EventLogSummary | None:
@@ -286,6 +288,7 @@ class _Summarizer:
             late_start=self._late_start,
             first_ms=self._first_ms,
             is_from_stop=self._is_from_stop,
+            last_ms=self._now_ms,
         )
 
 

@@ -135,6 +135,12 @@ def test_a_healthy_cluster_is_fine_and_gets_no_advice_however_far_its_logs_go_ba
     assert not any(found.advice for found in judge([tmp_path]).findings)
 
 
+def test_the_verdict_says_where_output_that_was_saved_long_ago_ends(tmp_path: Path) -> None:
+    write_cluster(tmp_path, [START, STOP, *SECOND_RUN])
+    write_all_event_logs(tmp_path, STARTED, {"event": "trouble", "time": NOON_MS + 30})
+    assert "Its last event is from 2023-11-14 22:13:20.030." in run(tmp_path)[1]
+
+
 def test_the_text_and_the_page_say_what_cannot_show_without_logs(tmp_path: Path) -> None:
     write_cluster(folder := tmp_path / "cluster", [START, STOP], STARTED)
     assert "logs/ covers only 1 of 6 peers, back to 2023-11-14 22:13:20.001, so a rollback" in run(folder)[1]
