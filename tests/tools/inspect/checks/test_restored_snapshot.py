@@ -13,11 +13,13 @@ from shardkv import disks
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
 from shardkv.raftlog.storage import LOG_TABLES, JournalRecord
+from shardkv.raftlog.types import Membership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire.protocol import Put
 from tests.support.cli import call
 from tests.support.disks import start_event, write_event_log
+from tests.tools.inspect import peer_builder
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.incident_disks import write_group
 from tests.tools.inspect.peer_builder import NOON_MS, journal_record
@@ -101,6 +103,15 @@ def test_a_proven_old_copy_and_a_possible_one_make_a_majority(tmp_path: Path) ->
     write_disks(tmp_path)
     log_stop(tmp_path, 0)
     write_event_log(tmp_path, "server-1-1", start_event(1, 1, term=1), start_event(60, 2))
+    assert DOUBT in run("lost", tmp_path)[1]
+
+
+def test_a_group_of_two_is_in_doubt_only_if_both_peers_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_builder, "MEMBERS", Membership(peer_builder.MEMBERS.voters[:2]))
+    write_disks(tmp_path, JOURNALS[:2])
+    log_stop(tmp_path, 0)
+    assert "later writes" not in run("lost", tmp_path)[1]
+    log_stop(tmp_path, 1)
     assert DOUBT in run("lost", tmp_path)[1]
 
 

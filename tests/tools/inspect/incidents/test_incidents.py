@@ -193,6 +193,25 @@ def outages_while(folder, journals, running):
     return [one for one in incidents if one.kind == "outage"]
 
 
+def test_a_lasting_outage_gets_no_date_that_a_clock_showed_twice(tmp_path):
+    (dated,) = outages_while(tmp_path / "dated", [DESERTED, FOLLOWS, FOLLOWS], [0])
+    set_back = [*DESERTED, journal_record(5000, "pre-candidate", 2), journal_record(7000, LEADERLESS_LINE, 2)]
+    (outage,) = outages_while(tmp_path / "undated", [set_back, FOLLOWS, FOLLOWS], [0])
+    assert dated.since_ms and outage.title == dated.title == "Group 1 is down now"
+    assert (outage.since_ms, outage.earliest_ms, outage.evidence) == (None, None, ())
+    assert outage.text.endswith("A clock was set back, so the journals cannot say since when.")
+
+
+def test_an_outage_that_cannot_be_dated_still_names_the_pause_that_began_it(tmp_path):
+    paused = [*LEADS, journal_record(9000, f"{PAUSED_LINE_PREFIX}4000", 2)]
+    (dated,) = outages_while(tmp_path / "dated", [paused, FOLLOWS, FOLLOWS], [])
+    set_back = [*paused, journal_record(3000, "alive", 2), journal_record(20_000, "stop", 2)]
+    (outage,) = outages_while(tmp_path / "undated", [set_back, FOLLOWS, FOLLOWS], [])
+    pause, undated = outage.cause.split("; ")
+    assert dated.cause.startswith(pause) and undated == "a clock was set back, so the journals cannot date this outage"
+    assert (outage.title, outage.since_ms) == ("Group 1 was perhaps down", None)
+
+
 def test_a_lasting_outage_does_not_count_the_shutdown_before_it(tmp_path):
     stop = journal_record(5000, "stop", 2)
     journals = [[*LEADS, stop, BACK[0]], [*FOLLOWS, stop], [*FOLLOWS, stop]]
