@@ -101,6 +101,17 @@ def test_the_folders_that_a_command_creates_above_its_data_are_durable(tmp_path:
         assert {path.stat().st_mode for path in (folder, *folder.parents[:2])} == {ordinary.stat().st_mode}
 
 
+def test_a_folder_can_be_created_in_one_that_its_user_may_not_read(tmp_path: Path, monkeypatch) -> None:
+    def refuse(path: Path) -> None:
+        raise PermissionError(13, "Permission denied", str(path))
+
+    synced = []
+    monkeypatch.setattr("shardkv.store.directory.sync_directory", refuse)  # root could read it whatever its mode
+    monkeypatch.setattr(os, "sync", lambda: synced.append((tmp_path / "cluster").is_dir()))
+    with LocalCluster(tmp_path / "cluster").locked():
+        assert synced == [True]
+
+
 @as_root
 def test_root_gives_away_only_what_it_has_just_created(tmp_path: Path) -> None:
     old, link, shared = (tmp_path / name for name in ("old", "link", "shared"))
