@@ -43,7 +43,7 @@ RESTORE_STATE_ADVICE = (
 )
 RESTORE_FILES_ADVICE = "It cannot start like this. Keep a copy. Put its own newest files back."
 START_TO_REBUILD_STATE_ADVICE = (
-    "Its log has all its promises. Keep a copy. It makes a new state when you start it with its group:"
+    "Keep a copy. Its log is intact. Unless that log is an old copy, start it with its group, and it makes a new state:"
 )
 START_TO_REPAIR_ADVICE = "Keep a copy. Start it with its group: it repairs what it safely can, or refuses to start."
 

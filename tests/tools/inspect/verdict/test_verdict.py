@@ -282,6 +282,7 @@ def test_whole_logs_make_up_for_all_states(tmp_path: Path) -> None:
     for peer in write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9) for peer in range(3))):
         shutil.rmtree(peer / "state")
     assert "no-state" not in dict(fault_findings(tmp_path)) and "makes a new state" in run(tmp_path)[1]
+    assert "Unless that log is an old copy" in " ".join(run(tmp_path)[1].split())
 
 
 # --- members, halves and the peers' own logs -------------------------------------------------------------------------
