@@ -1,0 +1,185 @@
+"""What all trials share: missing packages, progress, time limits and cleaning up.
+
+A trial has its own mounts and its own network, which consists of loopback alone. A signal or a time limit raises
+`Stopped`, so each `with` block releases what it has taken.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, NoReturn
+
+import psutil
+
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
+
+LIMIT_S = 60
+"""How long one command or one wait may take. It only ends a hang."""
+PACKAGES = {"unshare": "util-linux", "mount": "mount", "ip": "iproute2"}
+ISOLATED = "SHARDKV_TRIAL_IS_ISOLATED"
+
+_began = time.monotonic()
+_stopped: Stopped | None = None
+_is_undisturbed = False
+
+
+class Failed(Exception):
+    """A command, a wait or a check has failed."""
+
+
+class Stopped(BaseException):
+    """A signal or a time limit ends the trial. The arguments are the reason and the exit code."""
+
+
+def progress(text: str) -> None:
+    minutes, seconds = divmod(int(time.monotonic() - _began), 60)
+    print(f"{minutes:3}:{seconds:02}  {text}", flush=True)
+
+
+def _exit(text: str, code: int) -> NoReturn:
+    print(text, file=sys.stderr)
+    sys.exit(code)
+
+
+def need(packages: Mapping[str, str], *devices: str) -> None:
+    """Exit with one line unless the trial can run here. `packages` maps each program to its Debian package."""
+    if sys.platform != "linux" or os.geteuid() != 0:
+        _exit("this trial needs Linux, and must run as root", EXIT_UNREACHABLE)
+    if missing := {package for program, package in {**PACKAGES, **packages}.items() if not shutil.which(program)}:
+        _exit(f"packages are missing: apt-get install {' '.join(sorted(missing))}", EXIT_UNREACHABLE)
+    if absent := [device for device in devices if not Path(device).exists()]:
+        _exit(f"this trial needs {' and '.join(absent)}", EXIT_UNREACHABLE)
+
+
+@contextmanager
+def isolated(*wrapper: str) -> Iterator[Path]:
+    """Start this program again in new namespaces, under the command `wrapper`. There, provide a folder in memory.
+
+    At the end, kill all remaining descendants. If the block has failed or was stopped, exit with the reason.
+    """
+    if not os.environ.pop(ISOLATED, ""):
+        unshare = ["unshare", "--mount", "--net"]
+        if (refusal := subprocess.run([*unshare, "true"], capture_output=True, text=True)).returncode:
+            _exit(f"this trial needs its own namespaces: {refusal.stderr.strip()}", EXIT_UNREACHABLE)
+        os.execvpe("unshare", [*unshare, *wrapper, sys.executable, *sys.orig_argv[1:]], {**os.environ, ISOLATED: "1"})
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda number, _: _stop(f"stopped by {signal.Signals(number).name}", 128 + number))
+    try:
+        with tempfile.TemporaryDirectory(prefix="shardkv-trial-") as folder:
+            run("ip", "link", "set", "lo", "up")
+            with mounted("tmpfs", Path(folder), "--types", "tmpfs", "--options", "mode=700"):
+                tempfile.tempdir = os.environ["TMPDIR"] = folder  # a killed process leaves its temporary files
+                try:
+                    yield Path(folder)
+                finally:
+                    _kill_descendants()
+    except Stopped as stopped:
+        _exit(*stopped.args)
+    except Failed as failure:
+        _exit(f"FAILED: {failure}", EXIT_NEGATIVE)
+
+
+def _stop(reason: str, code: int) -> None:
+    global _stopped
+    if _stopped is None:  # a second Ctrl-C must not interrupt the clean-up
+        _stopped = Stopped(reason, code)
+        if not _is_undisturbed:
+            raise _stopped
+
+
+@contextmanager
+def _undisturbed() -> Iterator[None]:
+    """Postpone `Stopped` until the end of the block. Also raise an earlier one again: a library may have caught it."""
+    global _is_undisturbed
+    _is_undisturbed = True
+    try:
+        yield
+    finally:
+        _is_undisturbed = False
+        if _stopped:
+            raise _stopped
+
+
+def _kill_descendants() -> None:
+    with _undisturbed():
+        descendants = psutil.Process().children(recursive=True)
+        for process in descendants:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        psutil.wait_procs(descendants, timeout=LIMIT_S / 10)
+
+
+@contextmanager
+def time_limit(seconds: int, what: str) -> Iterator[None]:
+    """Stop the trial if the block takes longer. Limits cannot be nested."""
+    signal.signal(signal.SIGALRM, lambda *_: _stop(f"FAILED: {what} has taken over {seconds} s", EXIT_NEGATIVE))
+    signal.alarm(seconds)
+    try:
+        yield
+    finally:
+        signal.alarm(0)
+
+
+def wait_for(what: str, holds: Callable[[], object]) -> None:
+    end = time.monotonic() + LIMIT_S
+    while not holds():
+        if time.monotonic() > end:
+            raise Failed(f"waited {LIMIT_S} s for {what}")
+        threading.Event().wait(0.1)
+
+
+def attempt(*words: object) -> subprocess.CompletedProcess[str]:
+    """Run a command, whatever its exit code. It has its own session, so that Ctrl-C reaches only the trial."""
+    command = [str(word) for word in words]
+    try:
+        return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, start_new_session=True)
+    except subprocess.TimeoutExpired as error:
+        raise Failed(str(error)) from None
+
+
+def run(*words: object) -> str:
+    """Run a command that must succeed, and return its output."""
+    if (done := attempt(*words)).returncode:
+        raise Failed(f"`{' '.join(done.args)}` exits with {done.returncode}: {(done.stderr or done.stdout).strip()}")
+    return done.stdout
+
+
+@contextmanager
+def running(*words: object, output: IO[bytes] | None = None) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a program during the block. Then ask it to end, and kill it if it does not."""
+    process = subprocess.Popen([str(word) for word in words], stdout=output, stderr=output, start_new_session=True)
+    try:
+        yield process
+    finally:
+        with _undisturbed():
+            process.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(LIMIT_S / 3)
+            process.kill()
+            process.wait()
+
+
+@contextmanager
+def mounted(source: object, folder: Path, *options: str) -> Iterator[None]:
+    """Mount `source` during the block. If that takes a loop device, the kernel frees it with the mount."""
+    folder.mkdir(exist_ok=True)
+    try:
+        with _undisturbed():
+            run("mount", *options, source, folder)
+        yield
+    finally:
+        with _undisturbed():
+            # A process that is ending may still have a file open.
+            wait_for(
+                f"{folder} to be unmounted", lambda: not folder.is_mount() or not attempt("umount", folder).returncode
+            )
