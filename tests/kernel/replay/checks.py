@@ -30,21 +30,12 @@ def check_files(folder: Path, facts: Facts) -> None:
         raise Failed(f"SQLite has lost a commit in spite of synchronous=EXTRA: {', '.join(lost)}")
 
 
-def half_created_peers(data: Path, facts: Facts) -> set[str]:
-    """Return the directories of peers whose creation the power cut has interrupted."""
-    if facts.keys:
-        return set()
-    return {str(data / name) for name in ADDRESSES if (data / name).exists() and not (data / name / "state").exists()}
-
-
 def _check_with_inspect(data: Path, facts: Facts) -> None:
     try:
         disks = shardkv.disks.open(data)
-        # inspect takes such a directory for one whose files were deleted. The summary counts these states.
-        excused = {("missing", place) for place in half_created_peers(data, facts)}
         severities = ("fault", "unchecked") if facts.configurations else ("fault",)
         for finding in disks.verdict().findings:
-            if finding.severity in severities and (finding.kind, finding.place) not in excused:
+            if finding.severity in severities:
                 raise Failed(f"inspect reports: {finding.text}")
         _check_keys("inspect", _stored_values(data), facts.keys)
         shown = {config.num: set(config.groups) for config in disks.configurations()}

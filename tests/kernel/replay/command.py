@@ -101,7 +101,6 @@ class Replay:
         if not self._counts["lost orders"]:
             raise Failed(f"{self._kind}: the README says that SQLite can lose a commit, but no state has lost one")
         progress(f"SQLite lost a commit in {self._counts['lost orders']} states, and none with synchronous=EXTRA")
-        progress(f"{self._counts['half created']} states had a half-created peer, which inspect may report as missing")
         progress(
             f"{self._kind} PASSED: read {len(to_read)} states, and started the cluster on {self._counts['started']}"
         )
@@ -112,9 +111,6 @@ class Replay:
         try:
             with trial.time_limit(STATE_LIMIT_S, name), trial.mounted(self._cut, self._mount, *disk.MOUNT_OPTIONS):
                 checks.check_files(self._mount, facts)
-                if checks.half_created_peers(self._cluster.data, facts):
-                    self._counts["half created"] += 1
-                    start |= self._counts["half created"] == 1  # to show that no data is missing
                 self._counts["lost orders"] += bool(checks.lost_orders(self._mount, facts.default_commits))
                 if start:
                     self._counts["started"] += 1

@@ -112,6 +112,14 @@ def lost_disk(path: Path, name: str, group: ReplicaGroup | None, size: int, *, w
     return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)
 
 
+def maybe_new_disk(path: Path, names: Sequence[str] | None) -> Finding:
+    """Report a directory that has only `names`, if any, and whose peer may just be new."""
+    has = f"has only {join_words(f'{name}/' for name in names)}" if names else "is missing or empty"
+    text = f"its directory {has}: either its creation is not finished, or files were deleted or are not mounted"
+    advice = "If the peer is new, repeat the command that was to create it. Otherwise put its files back."
+    return Finding("unchecked", "missing", str(path), text, advice=advice)
+
+
 def peers_not_seen(names: Sequence[str], *, controllers: bool) -> Finding:
     """Report that the disks of the peers `names` were not given, and may be intact elsewhere. With `controllers`, the
     same holds for the controllers."""

@@ -265,6 +265,11 @@ def is_run_by_serve(place: Path) -> bool:
     return has_settings(place) and not _build_cluster_folder(canonical_peer_path(place).parent, []).local
 
 
+def was_created(place: Path) -> bool:
+    """Return whether the `cluster.toml` beside the peer's directory `place` records that the directory was made."""
+    return place.name in _build_cluster_folder(place.parent, []).incarnations
+
+
 def start_command(place: Path) -> str:
     """Return the command that starts the peer with this directory."""
     place = canonical_peer_path(place)

@@ -86,7 +86,7 @@ class EventLogSummary:
     `runs` has the latest run for each number of a start. `late_start` is the number of the file's first start if
     earlier ones are missing, and otherwise 0. `first_ms` is the time of the first start or numbered stop, or 0.
     If `is_from_stop`, the file lacks the latest start, and `boot` and `time_ms` are those of that run's stop.
-    `last_ms` is the time of the file's last event.
+    `last_ms` is the time of the file's last event. `has_run` is true if any event shows that the peer had a disk.
     """
 
     file: Path
@@ -103,6 +103,7 @@ class EventLogSummary:
     first_ms: int = 0
     is_from_stop: bool = False
     last_ms: int = 0
+    has_run: bool = False
 
 
 def read_event_log(directory: Path) -> EventLogSummary | None:
@@ -198,7 +199,7 @@ class _Summarizer:
         self._launches = 0  # the processes that have begun
         self._running = False  # whether the latest process has the disk open
         self._last_entry: list[int] = []  # what the latest start has found
-        self._dead = self._is_from_stop = False
+        self._dead = self._is_from_stop = self._has_had_role = False
         self._lacks_start = True
         self._deaths: list[FatalExit] = []
         self._stale_starts: list[StaleDiskStart] = []
@@ -219,6 +220,7 @@ class _Summarizer:
             self._launched_ms = self._now_ms
             self._running = False
         self._launches += kind == "imported"
+        self._has_had_role |= kind in ("leader", "follower")  # a rotation may have removed the start
         if kind == "recovered":
             self._add_start(event)
         elif kind == "leader":
@@ -289,6 +291,7 @@ class _Summarizer:
             first_ms=self._first_ms,
             is_from_stop=self._is_from_stop,
             last_ms=self._now_ms,
+            has_run=self._has_had_role or bool(self._runs),
         )
 
 

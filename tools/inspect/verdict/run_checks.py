@@ -91,6 +91,10 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     findings = list(_damage_findings(inputs))
     findings += members.findings
     findings += member_check.absent_member_findings(inputs.disks, scope, members.groups, known)
+    findings = [
+        member_check.excuse_if_maybe_new(one, members.groups, known) if one.kind == "missing" else one
+        for one in findings
+    ]
     findings += mismatches
     findings += _event_log_findings(inputs.disks, inputs.groups, inputs.event_logs, mismatches)
     findings += _duplicate_disk_rollback_faults(inputs)
@@ -362,7 +366,9 @@ def verify_places(
         if _is_reported_by_verify(finding) and (finding.place, finding.text) not in already_listed:
             # A place without a row, such as a group or a lost directory, counts as opened. Otherwise `verify` would
             # exit as if it could not reach the place, and not with the code for a fault.
-            row = rows.setdefault(finding.place, {"findings": [], "opened": True, "unchecked": []})
+            # But a directory that may be new or lost must not let it exit with 0.
+            opened = finding.kind != "missing" or verdict.result == "faulty"
+            row = rows.setdefault(finding.place, {"findings": [], "opened": opened, "unchecked": []})
             row["findings" if finding.severity == "fault" else "unchecked"].append(finding.text)
     return [{"place": place, **row} for place, row in rows.items()], verdict.gaps, doubts
 
