@@ -3,7 +3,6 @@ cluster."""
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,16 +12,13 @@ from typing import Literal, NamedTuple
 
 from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name
 from shardkv.raftlog.types import MAX_INCARNATION_DISTANCE
-from shardkv.store.directory import OWNER_FILE, list_non_ignored_names
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.inspect.checks import member_findings
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_check import fork_between
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
-from shardkv.tools.inspect.cluster.discovery import ClusterFolder, InspectScope, canonical_peer_path, was_created
-from shardkv.tools.inspect.cluster.event_log import read_event_log
-from shardkv.tools.inspect.cluster.reader_client import ask_or_empty
+from shardkv.tools.inspect.cluster.discovery import ClusterFolder, InspectScope
 from shardkv.tools.inspect.messages.disk_facts import DiskOwner, InspectedDisk
 
 DisksWithOwners = Sequence[tuple[InspectedDisk, DiskOwner]]
@@ -416,49 +412,6 @@ def _may_vote(name: str, groups: Mapping[int, ReplicaGroup], incarnation: int | 
     incarnations = (number for log in groups[gid].logs for voter, number in log.facts.members if voter == peer)
     # Only settings give an incarnation. If the logs know a greater one, the file is that of a replaced disk.
     return peer in groups[gid].stable_voters and (incarnation is None or incarnation >= max(incarnations, default=0))
-
-
-def excuse_if_maybe_new(fault: Finding, groups: Mapping[int, ReplicaGroup], known: CommittedConfig | None) -> Finding:
-    """Return `fault`, unless it misses the files of a peer that may never have had any: its directory is as an
-    interrupted creation leaves it, and nothing shows earlier data. Then return an unchecked finding."""
-    path = Path(fault.place)
-    try:
-        names = list_non_ignored_names(path) if path.exists() else None
-    except OSError:
-        return fault
-    # The two databases are made one after the other, in either order. Each is called NAME.new until it is complete.
-    if names in (["log"], ["log", "state.new"], ["state"], ["log.new", "state"]):
-        # A new log has at most entry 1 of term 1. A used state may be empty too, but a peer has opened it.
-        info = {} if os.access(path / "state" / OWNER_FILE, os.F_OK) else ask_or_empty("info", path)
-        if not info or info["boot"] or (info["term"] or 0) > 1 or (info["last"] or info["applied"]) > [1, 1]:
-            return fault
-        if info["mode"] == "recovering":  # its group has accepted this disk, and given up any earlier one
-            return member_findings.maybe_new_disk(path, names)
-    elif names not in (None, [], ["log.new"], ["state.new"]):
-        return fault
-    has_had_data = _has_had_data(canonical_peer_path(path), names, groups, known)
-    return fault if has_had_data else member_findings.maybe_new_disk(path, names)
-
-
-def _has_had_data(
-    path: Path, names: list[str] | None, groups: Mapping[int, ReplicaGroup], known: CommittedConfig | None
-) -> bool:
-    """Return whether anything outside the directory `path` shows that its peer has had a complete disk. `names` are the
-    directory's contents, or None if it does not exist."""
-    gid, peer = parse_peer_name(path.name) or (-1, -1)
-    if (events := read_event_log(path)) and events.has_run:
-        return True
-    if gid in groups and (others := [log for log in groups[gid].logs if log.shape.peer != peer]):
-        # No peer of a new group begins to vote before all have a disk. But a learner is added before it has one.
-        has_begun = any(log.shape.last.index > 1 or (log.facts.boot and log.facts.mode != "forming") for log in others)
-        is_known = any(peer in log.facts.disk_ids for log in others)
-        return not groups[gid].is_non_voter(peer) and (has_begun or is_known or was_created(path))
-    # The group may have served without this peer, if that is joining it. But only a creation's files suggest so.
-    sizes = (
-        {0: 1} if any(log.facts.shards or log.facts.moves for group in groups.values() for log in group.logs) else {}
-    )
-    sizes |= known.records.groups if known else {}
-    return names is None or was_created(path) or (gid in sizes and (peer < sizes[gid] or not names))
 
 
 def recreated_disk_findings(group: ReplicaGroup) -> Iterator[Finding]:

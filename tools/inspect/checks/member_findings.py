@@ -112,7 +112,7 @@ def lost_disk(path: Path, name: str, group: ReplicaGroup | None, size: int, *, w
     return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)
 
 
-def maybe_new_disk(path: Path, names: Sequence[str] | None) -> Finding:
+def maybe_new_disk(path: Path, names: Sequence[str]) -> Finding:
     """Report a directory that has only `names`, if any, and whose peer may just be new."""
     has = f"has only {join_words(f'{name}/' for name in names)}" if names else "is missing or empty"
     text = f"its directory {has}: either its creation is not finished, or files were deleted or are not mounted"

@@ -31,6 +31,7 @@ from shardkv.tools.inspect.text.formatting import Row
 from shardkv.tools.inspect.text.full_journals import describe_full_journals
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
 from shardkv.tools.inspect.verdict import old_disk_check
+from shardkv.tools.inspect.verdict.new_peer_check import excuse_if_maybe_new
 from shardkv.tools.inspect.verdict.next_steps import add_next_steps
 
 EMBEDDED_STORE_CLUSTER_ID = bytes(16).hex()
@@ -91,10 +92,7 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     findings = list(_damage_findings(inputs))
     findings += members.findings
     findings += member_check.absent_member_findings(inputs.disks, scope, members.groups, known)
-    findings = [
-        member_check.excuse_if_maybe_new(one, members.groups, known) if one.kind == "missing" else one
-        for one in findings
-    ]
+    findings = [excuse_if_maybe_new(one, members.groups, known) if one.kind == "missing" else one for one in findings]
     findings += mismatches
     findings += _event_log_findings(inputs.disks, inputs.groups, inputs.event_logs, mismatches)
     findings += _duplicate_disk_rollback_faults(inputs)
@@ -362,14 +360,17 @@ def verify_places(
     }
     # The verdict repeats a disk's own problems as findings.
     already_listed = {(str(disk.place), text) for disk in disks for text in disk.problems}
-    for finding in verdict.findings:
-        if _is_reported_by_verify(finding) and (finding.place, finding.text) not in already_listed:
-            # A place without a row, such as a group or a lost directory, counts as opened. Otherwise `verify` would
-            # exit as if it could not reach the place, and not with the code for a fault.
-            # But a directory that may be new or lost must not let it exit with 0.
-            opened = finding.kind != "missing" or verdict.result == "faulty"
+    reported = [finding for finding in verdict.findings if _is_reported_by_verify(finding)]
+    has_fault = any(finding.severity == "fault" for finding in reported)
+    for finding in reported:
+        if (finding.place, finding.text) not in already_listed:
+            # Files that may be new or lost are listed like a loss, so that no script takes them for fine.
+            may_be_lost = finding.severity == "fault" or finding.kind == "missing"
+            # A place without a row, such as a group or a lost directory, counts as opened if there is a fault.
+            # Otherwise `verify` would exit as if it could not reach the place, and not with the code for a fault.
+            opened = has_fault or not may_be_lost
             row = rows.setdefault(finding.place, {"findings": [], "opened": opened, "unchecked": []})
-            row["findings" if finding.severity == "fault" else "unchecked"].append(finding.text)
+            row["findings" if may_be_lost else "unchecked"].append(finding.text)
     return [{"place": place, **row} for place, row in rows.items()], verdict.gaps, doubts
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -10,14 +11,24 @@ import pytest
 
 import shardkv
 from shardkv.peer.raft_replica import create_peer_directory
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.storage import bootstrap_entry
+from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
 from shardkv.store import lmdb_engine
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.verdict.run_checks import judge
-from tests.support.disks import LOG, fault_findings, start_event, write_event_log, write_peers
+from tests.support.disks import (
+    FIRST,
+    LOG,
+    fault_findings,
+    put_current_config,
+    put_next_config,
+    start_event,
+    write_event_log,
+    write_peers,
+)
 from tests.tools.inspect.helpers import run
-from tests.tools.inspect.peer_builder import PeerBuilder
+from tests.tools.inspect.peer_builder import MEMBERS, PeerBuilder, command, noop
 
 pytestmark = pytest.mark.usefixtures("reads_in_process")
 
@@ -130,3 +141,51 @@ def test_a_half_created_embedded_store_is_not_checked(tmp_path: Path) -> None:
         kv.put("key", b"value")
     (tmp_path / "notes" / "state").rename(tmp_path / "notes" / "state.new")
     assert run(tmp_path / "notes")[0] == 3
+
+
+def test_a_promotion_proves_a_loss_before_its_commit_is_stored(tmp_path: Path) -> None:
+    promoted = Membership((*MEMBERS.voters, Member(3, 103)))
+    promotion = Entry(LogId(2, 10), EntryKind.MEMBERSHIP, bootstrap_entry(promoted).data)
+    peers = write_peers(tmp_path, *(PeerBuilder(peer, [*LOG, promotion], 9) for peer in range(3)))
+    (emptied := tmp_path / "server-1-3").mkdir()
+    assert fault_findings(*peers, emptied) == [("missing", ("server-1-3",))]
+
+
+def test_a_recovering_peer_shows_that_its_group_has_begun(tmp_path: Path) -> None:
+    create(tmp_path, 1, recover_to=LogId(2, 9))
+    (tmp_path / "server-1-0").mkdir()
+    assert LOST[0] in fault_findings(tmp_path)
+
+
+def test_a_copy_of_its_own_disk_proves_a_loss(tmp_path: Path) -> None:
+    copy = PeerBuilder(0, LOG, 9).write(tmp_path / "backup")
+    (emptied := tmp_path / "server-1-0").mkdir()
+    assert fault_findings(copy, emptied) == [("missing", (str(emptied),))]
+
+
+def test_the_configuration_proves_a_loss_although_another_peer_was_created_again(tmp_path: Path) -> None:
+    cluster = Layout().local_manifest()
+    create_peer_directory(cluster.settings(tmp_path, 1, 1), forming=True)
+    records = [noop(2, 2, 0), command(3, 2, put_next_config(FIRST, 0), put_current_config(FIRST, 0))]
+    PeerBuilder(0, records, 3, gid=0, cluster=cluster.settings(tmp_path, 0, 0).cluster).write(tmp_path)
+    (tmp_path / "server-1-0").mkdir()
+    assert LOST[0] in fault_findings(tmp_path)
+
+
+def test_verify_lists_a_directory_that_may_be_lost_and_never_exits_with_0(tmp_path: Path) -> None:
+    create(tmp_path, 1, forming=True)
+    (emptied := tmp_path / "server-1-0").mkdir()
+    # This is a fault for the verdict, but none for `verify`.
+    write_event_log(tmp_path, "server-1-1", {"event": "imported"}, {"event": "error", "text": "the port is in use"})
+    assert [kind for kind, _ in fault_findings(tmp_path)] == ["died"]
+    code, out, _ = run("verify", tmp_path, "--json")
+    assert code == 3
+    assert json.loads(out)[str(emptied)]
+
+
+def test_a_directory_that_may_be_new_does_not_hide_a_loss_from_the_exit_code_of_verify(tmp_path: Path) -> None:
+    write_peers(tmp_path, *(PeerBuilder(peer, LOG, 9) for peer in (1, 2)))
+    (tmp_path / "server-1-0").mkdir()
+    (tmp_path / "server-2-0").mkdir()
+    assert fault_findings(tmp_path) == LOST
+    assert run("verify", tmp_path)[0] == 1
