@@ -1,11 +1,12 @@
 """What all trials share: missing packages, progress, time limits and cleaning up.
 
-A trial has its own mounts and its own network, which consists of loopback alone. A signal or a time limit raises
+A trial has its own mounts and its own network, which has no connection to the host's. A signal or a time limit raises
 `Stopped`, so each `with` block releases what it has taken.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shutil
 import signal
@@ -26,7 +27,9 @@ from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
 LIMIT_S = 60
 """How long one command or one wait may take. It only ends a hang."""
 PACKAGES = {"unshare": "util-linux", "mount": "mount", "ip": "iproute2"}
-ISOLATED = "SHARDKV_TRIAL_IS_ISOLATED"
+HOST_NETWORK = "SHARDKV_TRIAL_HOST_NETWORK"
+"""In an isolated trial, this variable has the path of the network namespace that the trial was started in."""
+PR_SET_CHILD_SUBREAPER = 36
 
 _began = time.monotonic()
 _stopped: Stopped | None = None
@@ -51,12 +54,18 @@ def _exit(text: str, code: int) -> NoReturn:
     sys.exit(code)
 
 
-def need(packages: Mapping[str, str], *devices: str) -> None:
-    """Exit with one line unless the trial can run here. `packages` maps each program to its Debian package."""
+def need(packages: Mapping[str, str], *devices: str, conda: Mapping[str, str] | None = None) -> None:
+    """Exit with one line unless the trial can run here. The mappings give each program's package in Debian or conda-forge."""
     if sys.platform != "linux" or os.geteuid() != 0:
         _exit("this trial needs Linux, and must run as root", EXIT_UNREACHABLE)
-    if missing := {package for program, package in {**PACKAGES, **packages}.items() if not shutil.which(program)}:
-        _exit(f"packages are missing: apt-get install {' '.join(sorted(missing))}", EXIT_UNREACHABLE)
+    sources = {"apt-get install": {**PACKAGES, **packages}, "conda install -c conda-forge": conda or {}}
+    commands = [
+        f"{install} {' '.join(sorted(missing))}"
+        for install, wanted in sources.items()
+        if (missing := {package for program, package in wanted.items() if not shutil.which(program)})
+    ]
+    if commands:
+        _exit(f"packages are missing: {'; '.join(commands)}", EXIT_UNREACHABLE)
     if absent := [device for device in devices if not Path(device).exists()]:
         _exit(f"this trial needs {' and '.join(absent)}", EXIT_UNREACHABLE)
 
@@ -67,11 +76,15 @@ def isolated(*wrapper: str) -> Iterator[Path]:
 
     At the end, kill all remaining descendants. If the block has failed or was stopped, exit with the reason.
     """
-    if not os.environ.pop(ISOLATED, ""):
+    if HOST_NETWORK not in os.environ:
         unshare = ["unshare", "--mount", "--net"]
         if (refusal := subprocess.run([*unshare, "true"], capture_output=True, text=True)).returncode:
             _exit(f"this trial needs its own namespaces: {refusal.stderr.strip()}", EXIT_UNREACHABLE)
-        os.execvpe("unshare", [*unshare, *wrapper, sys.executable, *sys.orig_argv[1:]], {**os.environ, ISOLATED: "1"})
+        os.set_inheritable(network := os.open("/proc/self/ns/net", os.O_RDONLY), True)
+        os.environ[HOST_NETWORK] = f"/proc/{os.getpid()}/fd/{network}"
+        os.execvp("unshare", [*unshare, *wrapper, sys.executable, *sys.orig_argv[1:]])
+    # The children of a killed shell then remain descendants, so that they are killed too.
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: _stop(f"stopped by {signal.Signals(number).name}", 128 + number))
     try:
@@ -130,27 +143,29 @@ def time_limit(seconds: int, what: str) -> Iterator[None]:
         signal.alarm(0)
 
 
-def wait_for(what: str, holds: Callable[[], object]) -> None:
-    end = time.monotonic() + LIMIT_S
+def wait_for(what: str, holds: Callable[[], object], limit_s: float = LIMIT_S, every_s: float = 0.1) -> None:
+    end = time.monotonic() + limit_s
     while not holds():
         if time.monotonic() > end:
-            raise Failed(f"waited {LIMIT_S} s for {what}")
-        threading.Event().wait(0.1)
+            raise Failed(f"waited {limit_s} s for {what}")
+        threading.Event().wait(every_s)
 
 
-def attempt(*words: object) -> subprocess.CompletedProcess[str]:
+def attempt(*words: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:
     """Run a command, whatever its exit code. It has its own session, so that Ctrl-C reaches only the trial."""
     command = [str(word) for word in words]
     try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, start_new_session=True)
+        return subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=limit_s, start_new_session=True
+        )
     except subprocess.TimeoutExpired as error:
         raise Failed(str(error)) from None
 
 
-def run(*words: object) -> str:
+def run(*words: object, limit_s: float = LIMIT_S) -> str:
     """Run a command that must succeed, and return its output."""
-    if (done := attempt(*words)).returncode:
-        raise Failed(f"`{' '.join(done.args)}` exits with {done.returncode}: {(done.stderr or done.stdout).strip()}")
+    if (done := attempt(*words, limit_s=limit_s)).returncode:
+        raise Failed(f"`{' '.join(done.args)}` exits with {done.returncode}: {(done.stdout + done.stderr).strip()}")
     return done.stdout
 
 
