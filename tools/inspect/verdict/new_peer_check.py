@@ -54,7 +54,9 @@ def _has_had_disk(
     # A learner is added before it has a disk. It has one before its promotion is appended to any log.
     if group.voter_sets and not any(peer in voters for voters in group.voter_sets):
         return False
-    if was_created(path) or any(_shows_disk_of(peer, log) for log in group.logs):
+    # A half-created directory's own log has its disk's id too, which proves nothing.
+    other_logs = [log for log in group.logs if canonical_peer_path(Path(log.disk.place)) != path]
+    if was_created(path) or any(_shows_disk_of(peer, log) for log in other_logs):
         return True
     # Without the directory, only the new disks of its group can hint at a creation.
     if not path.exists() and not group.logs:

@@ -18,9 +18,13 @@ pytestmark = [
 ]
 
 
+@pytest.mark.parametrize("is_first_of_its_group", [True, False])
 @pytest.mark.parametrize("log_first", [False, True])
-def test_an_interrupted_creation_is_no_fault(tmp_path: Path, log_first: bool) -> None:
-    settings = Layout().local_manifest().settings(tmp_path, 1, 0)
+def test_an_interrupted_creation_is_no_fault(tmp_path: Path, log_first: bool, is_first_of_its_group: bool) -> None:
+    cluster = Layout().local_manifest()
+    settings = cluster.settings(tmp_path, 1, 0)
+    if not is_first_of_its_group:
+        create_peer_directory(cluster.settings(tmp_path, 1, 1), forming=True)
 
     def create() -> None:
         create_peer_directory(settings, forming=True, log_first=log_first)
