@@ -65,7 +65,7 @@ def need(packages: Mapping[str, str], *devices: str, conda: Mapping[str, str] | 
         if (missing := {package for program, package in wanted.items() if not shutil.which(program)})
     ]
     if commands:
-        _exit(f"packages are missing: {'; '.join(commands)}", EXIT_UNREACHABLE)
+        _exit(f"programs are missing from the PATH: {'; '.join(commands)}", EXIT_UNREACHABLE)
     if absent := [device for device in devices if not Path(device).exists()]:
         _exit(f"this trial needs {' and '.join(absent)}", EXIT_UNREACHABLE)
 
@@ -85,7 +85,7 @@ def isolated(*wrapper: str) -> Iterator[Path]:
         os.execvp("unshare", [*unshare, *wrapper, sys.executable, *sys.orig_argv[1:]])
     # The children of a killed shell then remain descendants, so that they are killed too.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: _stop(f"stopped by {signal.Signals(number).name}", 128 + number))
     try:
         with tempfile.TemporaryDirectory(prefix="shardkv-trial-") as folder:
@@ -172,7 +172,8 @@ def run(*words: object, limit_s: float = LIMIT_S) -> str:
 @contextmanager
 def running(*words: object, output: IO[bytes] | None = None) -> Iterator[subprocess.Popen[bytes]]:
     """Run a program during the block. Then ask it to end, and kill it if it does not."""
-    process = subprocess.Popen([str(word) for word in words], stdout=output, stderr=output, start_new_session=True)
+    command = ["setpriv", "--pdeathsig=KILL", *map(str, words)]  # so that it ends even if the trial is killed
+    process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)
     try:
         yield process
     finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import threading
 import time
 from collections.abc import Iterator
@@ -12,7 +13,6 @@ import shardkv
 from tests.kernel.guest.qemu import WAIT_S
 from tests.kernel.trial import Failed, progress, wait_for
 
-PREFIX = "key-"
 PAUSE_S = 0.2
 
 
@@ -24,13 +24,14 @@ class Writer:
     def __init__(self, kv: shardkv.SyncClient) -> None:
         self.kv = kv
         self.acknowledged: list[str] = []
+        self._prefix = f"{time.time_ns()}-"  # the keys of an earlier client must not hide a loss
         self._last_error: object = None
         self._longest_wait_s = 0.0
 
     def write_until(self, stop: threading.Event) -> None:
         last = time.monotonic()
         for number in itertools.takewhile(lambda _: not stop.wait(PAUSE_S), itertools.count()):
-            key = f"{PREFIX}{number}"
+            key = f"{self._prefix}{number}"
             try:
                 self.kv.put(key, _value(key), deadline_s=15)
             except shardkv.KvError as error:
@@ -47,11 +48,14 @@ class Writer:
         except Failed as failure:
             raise Failed(f"{failure}; the client's last error was: {self._last_error}") from None
 
-    def check(self) -> None:
-        """The cluster must take writes, and have every key that it has ever acknowledged."""
+    def check(self, outage_s: float = math.inf) -> None:
+        """The cluster must take writes, and have every key that it has acknowledged. Since the previous check, writes
+        may have stopped for `outage_s` at a time."""
         self.wait_for_writes()
+        if self._longest_wait_s > outage_s:
+            raise Failed(f"writes have stopped for {self._longest_wait_s:.0f} s")
         expected = self.acknowledged.copy()
-        stored = {row.key.decode(): row.value for row in self.kv.scan(prefix=PREFIX)}
+        stored = {row.key.decode(): row.value for row in self.kv.scan(prefix=self._prefix)}
         if lost := [key for key in expected if stored.get(key) != _value(key)]:
             raise Failed(f"{len(lost)} of {len(expected)} acknowledged keys are lost or wrong, first {lost[0]}")
         progress(

@@ -8,8 +8,9 @@ import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 
+from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from tests.kernel.guest import manual
-from tests.kernel.trial import HOST_NETWORK, progress, run
+from tests.kernel.trial import HOST_NETWORK, Stopped, attempt, progress, run
 
 HOST_PACKAGES = {"mmdebstrap": "mmdebstrap", "mkfs.ext4": "e2fsprogs", "pip3": "python3-pip", "git": "git"}
 GUEST_PACKAGES = "linux-image-cloud-amd64 systemd-sysv udev dbus openssh-server kmod iptables podman crun catatonit"
@@ -27,7 +28,9 @@ exec env -i HOME=/root PATH=/usr/sbin:/usr/bin chroot . sh -ec "$2"
 
 def _download(*words: object) -> None:
     """Run a command with the host's network."""
-    run("nsenter", f"--net={os.environ[HOST_NETWORK]}", *CONTAINED, *words, limit_s=BUILD_LIMIT_S)
+    done = attempt("nsenter", f"--net={os.environ[HOST_NETWORK]}", *CONTAINED, *words, limit_s=BUILD_LIMIT_S)
+    if done.returncode:
+        raise Stopped(f"{done.stderr}{words[0]} could not get the packages that this trial needs", EXIT_UNREACHABLE)
 
 
 class Image:

@@ -63,7 +63,12 @@ class Guest(ExitStack):
         words += ("-drive", f"file={folder}/disk,format=raw,if=virtio")
         words += ("-append", "root=/dev/vda rw console=ttyS0 mitigations=off quiet")
         self._qemu = self.enter_context(trial.running(*QEMU.split(), *words, output=self._log))
-        self.wait_until("true")
+        try:
+            self.wait_until("true")
+        except Failed as failure:
+            raise Failed(
+                f"{failure}\nThe guest's console ends with:\n{trial.run('tail', folder / 'console')}"
+            ) from None
 
     def reboot(self) -> None:
         self.attempt("systemctl reboot")  # the connection may end before the command does

@@ -128,7 +128,9 @@ def control_plane(folder: Path) -> Iterator[None]:
         except Failed as failure:
             raise Failed(f"{failure}:\n{run('tail', log.name)}") from None
         common = (f"--kubeconfig={config}", "--secure-port=0", "--leader-elect=false")
-        start("kube-controller-manager", *common)
+        start(
+            "kube-controller-manager", *common, f"--flex-volume-plugin-dir={folder}/plugins"
+        )  # it creates that folder
         start("kube-scheduler", *common)
         start("coredns", f"-conf={folder}/Corefile")
         run("kubectl", "create", "namespace", NAMESPACE)

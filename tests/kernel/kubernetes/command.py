@@ -26,4 +26,4 @@ def kubernetes(delete_a_key: bool) -> None:
             with qemu.step("booting the node"):
                 guest.boot()
             Example(folder / "example").check(guest, delete_a_key)
-        trial.progress("PASSED: Kubernetes on one node")
+        trial.progress(f"PASSED: {trial.run('kubelet', '--version').strip()} on one node")

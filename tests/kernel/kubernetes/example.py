@@ -18,6 +18,9 @@ ONE_NODE = """patches:
     patch: '[{"op": "remove", "path": "/spec/template/spec/affinity"}]'
 """
 CONTROLLERS = [f"shardkv-ctrl-{n}.shardkv.{NAMESPACE}.svc:7000" for n in range(3)]
+POD_IDS = "kubectl get pods -o jsonpath={.items[*].metadata.uid}"
+OUTAGE_S = 30
+"""While a majority runs, writes stop only for an election. A new pod needs longer than this to become ready."""
 
 
 class Example:
@@ -37,13 +40,16 @@ class Example:
                 writer.wait_for_writes()
                 if delete_a_key:
                     self._shell(f"kubectl exec shardkv-ctrl-0 -- shardkv delete {writer.acknowledged[0]}")
+                old_pods = set(self._shell(POD_IDS).split())
                 self._shell("sed -i /^SHARDKV_FOUND=/d cluster/settings.env")
                 self._apply()
-                writer.check()
+                if old_pods & set(self._shell(POD_IDS).split()):
+                    raise Failed("some pods were not restarted")
+                writer.check(OUTAGE_S)
             with step("deleting a controller's pod and a shard peer's pod"):
                 self._shell("kubectl delete pod shardkv-ctrl-0 shardkv-group1-0")
                 self._wait_until_healthy()
-                writer.check()
+                writer.check(OUTAGE_S)
             with step("deleting a volume"):
                 volume = "kubectl get pvc data-shardkv-group1-2 -o jsonpath={.spec.volumeName}"
                 old = self._shell(volume)
@@ -51,15 +57,13 @@ class Example:
                 self._wait_until_healthy()
                 if self._shell(volume) == old:
                     raise Failed("the pod still has its old volume")
-                writer.check()
-            if set(self._shell("kubectl get pods -o jsonpath={..restartCount}").split()) != {"0"}:
-                raise Failed("Kubernetes had to restart a peer:\n" + self._shell("kubectl get pods"))
+                writer.check(OUTAGE_S)
             with step("a reset of the node under writes"):
                 writer.wait_for_writes()
                 guest.cut_power()
                 guest.boot()
                 writer.check()
-                self._wait_until_healthy()
+                self._wait_until_healthy(restarts=1)
             with step("inspecting a peer with its output"):
                 self._inspect()
 
@@ -74,7 +78,7 @@ class Example:
         self._shell(manual.code("kubectl apply -k"))
         self._wait_until_healthy()
 
-    def _wait_until_healthy(self) -> None:
+    def _wait_until_healthy(self, restarts: int = 0) -> None:
         def has_six_current_pods() -> bool:
             sets = json.loads(run("kubectl", "get", "statefulsets", "-o", "json"))["items"]
             # An old pod of a rolling restart is ready too.
@@ -95,12 +99,15 @@ class Example:
         except Failed as failure:
             state = self._shell("kubectl get pods; kubectl events --types=Warning | tail")
             raise Failed(f"{failure}:\n{state}{attempt(*status).stdout}") from None
+        # Kubernetes restarts a peer that fails, which would hide a crash from the other checks.
+        if set(self._shell("kubectl get pods -o jsonpath={..restartCount}").split()) != {str(restarts)}:
+            raise Failed(f"each peer should have {restarts} restarts:\n" + self._shell("kubectl get pods"))
 
     def _inspect(self) -> None:
         """Save a peer's output, of the runs before and after the reset, and inspect the peer in its pod."""
         commands = manual.code("pod=shardkv-group1-0") + manual.code("kubectl exec -i $pod").strip()
         verdict = self._shell(f"{commands} || [ $? = 3 ]")  # the other peers are not at hand
-        if "shows no fault" not in verdict or "logs/ was read" not in verdict:
+        if "shows no fault" not in verdict or "Its last event is from" not in verdict:
             raise Failed(f"inspect has not checked the peer against its output:\n{verdict}")
         if (starts := self._shell("cat gathered/logs/server-1-0.jsonl").count('"recovered"')) != 2:
             raise Failed(f"the saved output has {starts} starts of the peer, and not 2")

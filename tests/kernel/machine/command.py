@@ -18,14 +18,14 @@ from tests.kernel.machine import containers, services
     "--source",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     default=manual.ROOT,
-    help="Install shardkv from this git checkout.",
+    help="Install shardkv from another git checkout. The manual and its examples remain those of this one.",
 )
 def machine(only: str | None, source: Path) -> None:
     """Run peers under systemd and podman in a virtual machine, and disturb them.
 
     Exit codes: 0 passed, 1 failed, 2 wrong options, 3 the trial cannot run here.
     """
-    if not (source / "pyproject.toml").is_file() or not (source / ".git").exists():
+    if not (source / "shardkv/version.py").is_file() or not (source / ".git").exists():
         raise click.BadParameter(f"{source} is not a git checkout of shardkv", param_hint="--source")
     trial.need(qemu.HOST_PACKAGES, qemu.DEVICE)
     with trial.isolated() as folder:

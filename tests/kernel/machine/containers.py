@@ -36,13 +36,13 @@ def check(guest: Guest) -> None:
             {PUT} color blue
         """)
     with step("inspecting the shard peer's volume from two other containers at once"):
-        guest.run(f"for n in 1 2; do {INSPECT} > ~/verdict-$n 2>&1 & done; wait")
+        guest.run(f"for n in 1 2; do {INSPECT} > ~/verdict-$n & done; wait")
         for n in (1, 2):
             _check_verdict(guest.run(f"cat ~/verdict-{n}"))
     with step("inspecting it while another container follows its log"):
         guest.run(f"{BESIDE_THE_PEER} --detach --name follow shardkv shardkv inspect follow /data --from 0")
         guest.wait_until("podman logs follow | grep color")
-        _check_verdict(guest.attempt(f"{INSPECT} 2>&1").stdout)
+        _check_verdict(guest.attempt(INSPECT).stdout)
         guest.run(f"{PUT} shape round")
         guest.wait_until("podman logs follow | grep shape")
         if "stopped" in (followed := guest.run("podman logs follow 2>&1")):
@@ -55,6 +55,6 @@ def check(guest: Guest) -> None:
 
 def _check_verdict(output: str) -> None:
     """The only finding must be that the controller's disk is not at hand."""
-    verdict = json.loads(output) if output.startswith("{") else {"findings": []}
+    verdict = json.loads(output or '{"findings": []}')
     if [finding["kind"] for finding in verdict["findings"]] != ["not-seen"] or not verdict["peers"][0]["running"]:
         raise Failed(f"inspect does not find a healthy, running peer: {output}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from functools import partial
 from pathlib import Path
 
 from tests.kernel.guest import manual
@@ -28,44 +29,51 @@ def install(image: Image) -> None:
 def check(guest: Guest, folder: Path) -> None:
     with step("starting three controllers and a group of three, as the manual says"):
         _start_peers(guest)
-        guest.wait_until(manual.code("shardkv status --dir"))
-        guest.run(manual.code("sed -i /^SHARDKV_FOUND"))
+        _check_peers(guest)
+        guest.run(manual.code("sed -i /^SHARDKV_FOUND") + "; ! grep SHARDKV_FOUND /etc/shardkv/*.env")
     (folder / "ca.crt").write_text(guest.run("cat ~/cluster/ca.crt"))
     controllers = [f"{SUBNET}{n}:7000" for n in (1, 2, 3)]
-    with writing(controllers, guest.run("cat ~/cluster/admin.token"), str(folder / "ca.crt")) as writer:
+    client = partial(writing, controllers, guest.run("cat ~/cluster/admin.token"), str(folder / "ca.crt"))
+    gather_and_inspect = manual.code("for name in", ALL_PEERS)
+    with client() as writer:
         with step("a reboot"):
             writer.wait_for_writes()
             guest.reboot()
-            _check_cluster(guest, writer)
-            if (stops := guest.run("""journalctl -b -1 -u 'shardkv@*' -o cat""").count('"stopped"')) != len(NAMES):
+            _check_peers(guest, writer)
+            if (stops := guest.run("journalctl -b -1 -u 'shardkv@*' -o cat").count('"stopped"')) != len(NAMES):
                 raise Failed(f"only {stops} peers have stopped in an orderly way")
         with step("a power cut under writes"):
             writer.wait_for_writes()
             guest.cut_power()
             guest.boot()
-            _check_cluster(guest, writer)
+            _check_peers(guest, writer)
+        with step("copying the stopped peers' directories, and writing more"):
+            guest.run(f"systemctl stop {UNITS}; cp -a /var/lib/shardkv ~/copy; systemctl start {UNITS}")
+            _check_peers(guest, writer)
+            _expect_faults(guest, gather_and_inspect, set())
+    with step("a rollback of the whole cluster to that copy"):
+        restored_at = guest.run(f"systemctl stop {UNITS}; sleep 1; date '+%F %T'").strip()
+        guest.run(f"rm -r /var/lib/shardkv gathered; cp -a ~/copy /var/lib/shardkv; systemctl start {UNITS}")
+        _check_peers(guest)
+        _expect_faults(guest, gather_and_inspect, {"rolled-back"})
+    with step("accepting that rollback as a deliberate restore"):
+        accept = manual.code("mv gathered/logs", {**ALL_PEERS, "2027-01-31 12:00:00": restored_at})
+        _expect_faults(guest, accept + gather_and_inspect, set())
+    with client() as writer:
         for text, script in (
             ("the clock jumps an hour ahead", "date -s '+1 hour'; sleep 20"),
-            ("the clock jumps an hour back", "date -s '-1 hour'; sleep 20"),
-            ("a suspend", f"rtcwake -m mem -s {SUSPEND_S}; grep -x 1 /sys/power/suspend_stats/success"),
+            ("the clock jumps two hours back", "date -s '-2 hours'; sleep 20"),
+            (
+                "a suspend",
+                f"date -s '+1 hour'; rtcwake -m mem -s {SUSPEND_S}; grep -x 1 /sys/power/suspend_stats/success",
+            ),
         ):
             with step(text):
                 _check_time_to_live(guest, writer, script)
-                _check_cluster(guest, writer)
-        with step("copying the stopped peers' directories, and writing more"):
-            guest.run(f"systemctl stop {UNITS}; cp -a /var/lib/shardkv ~/copy; systemctl start {UNITS}")
-            _check_cluster(guest, writer)
-            _expect_faults(guest, manual.code("for name in", ALL_PEERS), set())
-    with step("a rollback of the whole cluster to that copy"):
-        restored_at = guest.run(f"systemctl stop {UNITS}; sleep 1; date '+%F %T'").strip()
-        guest.run("rm -r /var/lib/shardkv gathered; cp -a ~/copy /var/lib/shardkv")
-        guest.run(f"systemctl start {UNITS}")
-        guest.wait_until(manual.code("shardkv status --dir"))
-        _expect_faults(guest, manual.code("for name in", ALL_PEERS), {"rolled-back"})
-    with step("accepting that rollback as a deliberate restore"):
-        accept = manual.code("mv gathered/logs", {**ALL_PEERS, "2027-01-31 12:00:00": restored_at})
-        _expect_faults(guest, accept + manual.code("for name in", ALL_PEERS), set())
-    guest.run(f"systemctl stop {UNITS}")
+                _check_peers(guest, writer)
+    with step("inspecting the cluster again, and stopping it"):
+        _expect_faults(guest, gather_and_inspect, set())
+        guest.run(f"systemctl stop {UNITS}")
 
 
 def _start_peers(guest: Guest) -> None:
@@ -82,8 +90,9 @@ def _start_peers(guest: Guest) -> None:
         )
 
 
-def _check_cluster(guest: Guest, writer: Writer) -> None:
-    writer.check()
+def _check_peers(guest: Guest, writer: Writer | None = None) -> None:
+    if writer:
+        writer.check()
     guest.wait_until(manual.code("shardkv status --dir"))
     # The unit restarts a peer that fails, which would hide a crash from the other checks.
     if set(guest.run(f"systemctl show --value -p NRestarts {UNITS}").split()) != {"0"}:
@@ -102,7 +111,7 @@ def _check_time_to_live(guest: Guest, writer: Writer, script: str) -> None:
     age_s = ttl_s - (writer.kv.ttl("expiring") or 0)
     least_s, most_s = before_read - after_put, time.monotonic() - before_put
     text = f"a key has aged by {age_s:.1f} s in {least_s:.1f} to {most_s:.1f} s"
-    if not 0.9 * least_s - 1 <= age_s <= 1.1 * most_s + 1:  # the second is for the guest's own clock, which is emulated
+    if not 0.9 * least_s - 2 <= age_s <= 1.1 * most_s + 2:  # a suspended guest counts in whole seconds
         raise Failed(text)
     progress(f"  {text}")
 
