@@ -55,7 +55,7 @@ class Writer:
         if self._longest_wait_s > outage_s:
             raise Failed(f"writes have stopped for {self._longest_wait_s:.0f} s")
         expected = self.acknowledged.copy()
-        stored = {row.key.decode(): row.value for row in self.kv.scan(prefix=self._prefix)}
+        stored = {row.key.decode(): row.value for row in self.kv.scan()}
         if lost := [key for key in expected if stored.get(key) != _value(key)]:
             raise Failed(f"{len(lost)} of {len(expected)} acknowledged keys are lost or wrong, first {lost[0]}")
         progress(

@@ -67,7 +67,7 @@ class Guest(ExitStack):
             self.wait_until("true")
         except Failed as failure:
             raise Failed(
-                f"{failure}\nThe guest's console ends with:\n{trial.run('tail', folder / 'console')}"
+                f"{failure}\nThe guest's console ends with:\n{trial.attempt('tail', folder / 'console').stdout}"
             ) from None
 
     def reboot(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from subprocess import CompletedProcess
 
 from tests.kernel.guest import manual
 from tests.kernel.guest.qemu import Guest, step
@@ -36,13 +37,13 @@ def check(guest: Guest) -> None:
             {PUT} color blue
         """)
     with step("inspecting the shard peer's volume from two other containers at once"):
-        guest.run(f"for n in 1 2; do {INSPECT} > ~/verdict-$n & done; wait")
+        guest.run(f"for n in 1 2; do {INSPECT} > ~/verdict-$n 2> ~/errors-$n & done; wait")
         for n in (1, 2):
-            _check_verdict(guest.run(f"cat ~/verdict-{n}"))
+            _check_verdict(guest.attempt(f"cat ~/verdict-{n}; cat ~/errors-{n} >&2"))
     with step("inspecting it while another container follows its log"):
         guest.run(f"{BESIDE_THE_PEER} --detach --name follow shardkv shardkv inspect follow /data --from 0")
         guest.wait_until("podman logs follow | grep color")
-        _check_verdict(guest.attempt(INSPECT).stdout)
+        _check_verdict(guest.attempt(INSPECT))
         guest.run(f"{PUT} shape round")
         guest.wait_until("podman logs follow | grep shape")
         if "stopped" in (followed := guest.run("podman logs follow 2>&1")):
@@ -53,8 +54,8 @@ def check(guest: Guest) -> None:
             raise Failed(f"the peers exit with {codes}")
 
 
-def _check_verdict(output: str) -> None:
+def _check_verdict(done: CompletedProcess[str]) -> None:
     """The only finding must be that the controller's disk is not at hand."""
-    verdict = json.loads(output or '{"findings": []}')
+    verdict = json.loads(done.stdout or '{"findings": []}')
     if [finding["kind"] for finding in verdict["findings"]] != ["not-seen"] or not verdict["peers"][0]["running"]:
-        raise Failed(f"inspect does not find a healthy, running peer: {output}")
+        raise Failed(f"inspect does not find a healthy, running peer: {done.stdout}{done.stderr}")

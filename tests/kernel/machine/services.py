@@ -48,6 +48,7 @@ def check(guest: Guest, folder: Path) -> None:
             guest.boot()
             _check_peers(guest, writer)
         with step("copying the stopped peers' directories, and writing more"):
+            copied_keys = writer.acknowledged.copy()
             guest.run(f"systemctl stop {UNITS}; cp -a /var/lib/shardkv ~/copy; systemctl start {UNITS}")
             _check_peers(guest, writer)
             _expect_faults(guest, gather_and_inspect, set())
@@ -60,6 +61,7 @@ def check(guest: Guest, folder: Path) -> None:
         accept = manual.code("mv gathered/logs", {**ALL_PEERS, "2027-01-31 12:00:00": restored_at})
         _expect_faults(guest, accept + gather_and_inspect, set())
     with client() as writer:
+        writer.acknowledged += copied_keys
         for text, script in (
             ("the clock jumps an hour ahead", "date -s '+1 hour'; sleep 20"),
             ("the clock jumps two hours back", "date -s '-2 hours'; sleep 20"),
