@@ -96,6 +96,7 @@ def isolated(*wrapper: str) -> Iterator[Path]:
                     yield Path(folder)
                 finally:
                     _kill_descendants()
+                    attempt("umount", "--lazy", folder)  # after an oops, the kernel may still use a file in it
     except Stopped as stopped:
         _exit(*stopped.args)
     except Failed as failure:
@@ -191,7 +192,11 @@ def mounted(source: object, folder: Path, *options: str) -> Iterator[None]:
     folder.mkdir(exist_ok=True)
     try:
         with _undisturbed():
-            run("mount", *options, source, folder)
+            done = attempt("mount", *options, source, folder)
+        if done.returncode < 0:  # an oops kills the caller, and further mounts could do the kernel more harm
+            raise Stopped("FAILED: a signal has killed `mount`. See `dmesg` for a bug in the kernel", EXIT_NEGATIVE)
+        if done.returncode:
+            raise Failed(f"{source} cannot be mounted: {done.stderr.strip()}")
         yield
     finally:
         with _undisturbed():
