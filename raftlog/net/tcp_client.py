@@ -419,6 +419,8 @@ class TcpRpcClient:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         assert self._nursery is not None
+        # In a cancelled scope, the nursery would raise its tasks' `Cancelled` in place of the block's own error.
+        self._nursery.cancel_scope.shield = error is not None
         self._nursery.cancel_scope.cancel()
         for client in (self, *self._others):
             client._nursery = None

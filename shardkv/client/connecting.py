@@ -12,7 +12,7 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 import trio
 
 from shardkv.client.api import Client, make_client
-from shardkv.client.background import BackgroundCallRunner, no_op
+from shardkv.client.background import BackgroundCallRunner, _is_cancellation, no_op
 from shardkv.client.options import Options, Where, _resolve_cluster, find_token
 from shardkv.client.runtime import Runtime
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -113,12 +113,17 @@ async def open_client(network: AbstractAsyncContextManager[Any], client: Client)
     if trio.lowlevel.in_trio_run():
         async with network:
             client._use(Runtime.on_trio(client, network))
+            has_failed = True
             try:
                 yield client
+                has_failed = False
             finally:
                 client._runtime.close()
                 try:
                     await client._before_close()
+                except BaseException as error:  # tidy: the block's own error goes on, and Trio cancels the next wait
+                    if not (has_failed and _is_cancellation(error)):
+                        raise
                 finally:
                     client._router.is_closed = True
     else:

@@ -206,7 +206,11 @@ class Lock:
         try:
             cancelled = await self._block.end(kind, error, trace)
         finally:
-            await self._leave(hold, with_turn=True)
+            try:
+                await self._leave(hold, with_turn=True)
+            except trio.Cancelled:
+                if error is None:  # otherwise that error goes on, and Trio cancels the task's next wait again
+                    raise
         if lost and (kind is None or cancelled):
             raise LockLost(with_clock_hint(f"the lock {self._key!r:.60} was lost"))
         return False

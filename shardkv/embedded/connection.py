@@ -120,6 +120,8 @@ class Connection(InProcessNetwork):
             self._is_closed = True
             for call in self._calls:
                 call.ended.set()
+            # In a cancelled scope, the nursery would raise its tasks' `Cancelled` in place of the block's own error.
+            self._nursery.cancel_scope.shield = problem is not None
             self._nursery.cancel_scope.cancel()
             await self._manager.__aexit__(None, None, None)
 

@@ -115,6 +115,16 @@ def test_a_step_waits_briefly_for_a_late_crash_point_but_not_forever(shardkv_sim
     shardkv_sim(body)
 
 
+async def test_a_churn_that_is_cancelled_at_once_leaves_a_remark(shardkv_both):
+    async with shardkv_both(ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster, trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.churn, 0)
+        nursery.cancel_scope.cancel()
+    assert cluster._faults.remarks == [
+        "Cancelled ended the workload after 0 operations, so the keys were not read again at the end",
+        "churn of group 0 with seed 1: cut short before its first episode",
+    ]
+
+
 def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardkv_sim):
     async def body(world):
         cluster = await start_cluster(world, ctrl_peers=1, replicas=1, shards=1)
@@ -133,6 +143,7 @@ def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardk
             with pytest.raises(ClusterError, match="another churn runs"):
                 await cluster.churn(1)
             nursery.cancel_scope.cancel()
+        assert cluster._faults.remarks[-1].startswith("churn of group 0 with seed 1: cut short in episode ")
         for _ in range(2):  # the same seed must not repeat the ids of requests
             assert churn.EVENT_ELECTION in await cluster.churn(0)
 

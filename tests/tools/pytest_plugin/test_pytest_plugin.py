@@ -93,7 +93,7 @@ def test_the_page_is_true(installed: Install, tmp_path: Path) -> None:
                     "it is the same run again"
                 )
             ran.append(nobody_runs(tmp_path))
-    assert len(ran) == 4 and ran[:2] == [4, 3]  # each run deletes the directories of the one before
+    assert len(ran) == 4 and ran[:2] == [4 + 2, 3]  # each run deletes the directories of the one before
 
 
 def failures(output: str) -> list[tuple[str, str]]:

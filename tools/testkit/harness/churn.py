@@ -68,6 +68,9 @@ async def churn(cluster: ChurnClusterProtocol, gid: int, seed: int) -> list[str]
     except Exception as error:  # tidy: raises it again
         error.add_note(f"The {title} failed {STAGE_BEFORE_EPISODES if run is None else run.stage}.")
         raise
+    except BaseException:  # tidy: raises it again; a test that cancels its churn passes, so its summary must say so
+        cluster._faults.remarks.append(f"{title}: cut short {STAGE_BEFORE_EPISODES if run is None else run.stage}")
+        raise
     happened = [event for event in CHURN_EVENTS if event in run.happened]
     remark = f"{title}: {', '.join(happened)}; {len(run.group.crashes)} of {run.group.traps} crash points reached"
     if left_out := [event for event in CHURN_EVENTS if event not in happened]:

@@ -57,7 +57,7 @@ from shardkv.tools.inspect.api import open as open_disks
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
 from shardkv.tools.legacy.names import translate_old_layout_fields, with_old_attributes
 from shardkv.tools.testkit.audit.processes import AUDIT_MODULE, AuditFile
-from shardkv.tools.testkit.harness.awaits import explain_wrong_loop
+from shardkv.tools.testkit.harness.awaits import check_in_trio, explain_wrong_loop
 from shardkv.tools.testkit.harness.call_log import records_calls
 from shardkv.tools.testkit.harness.cluster import Cluster, PeerRunState, removed_peer_error
 from shardkv.tools.testkit.harness.controller_clients import ConnectsForEachCall
@@ -390,6 +390,7 @@ class ProcessCluster(Cluster):
     def _arm_crash_point(
         self, name: str, point: str, occurrence: int, *, pauses: bool = False
     ) -> AbstractAsyncContextManager[CrashTrap]:
+        check_in_trio("pause_at()" if pauses else "crash_at()")  # a simulated trap can be set without Trio
         if name not in self.addresses():  # `add_peer` will start it
             self._local.processes.setdefault(name, PeerProcess(name, self.folder, failpoints=self._failpoints))
         trap = (ProcessPauseTrap if pauses else ProcessTrap)(self._local.process(name), point, occurrence)
@@ -441,6 +442,7 @@ class ProcessCluster(Cluster):
         return [*peer_deaths(self._local), f"logs of the processes: {self.folder / 'logs'}"]
 
     async def __aenter__(self) -> Self:
+        check_in_trio("`async with` on a real cluster")
         await self._begin()
         return self
 

@@ -28,6 +28,7 @@ from shardkv.errors import Maybe, NoKey, Refused, Unavailable, flatten_exception
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, format_time
+from shardkv.tools.testkit.harness.awaits import check_in_trio
 from shardkv.tools.testkit.harness.change_check import ChangeCheckClusterProtocol, ChangeFindings, ConfigChangeCheck
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.shard_mover import ShardMover
@@ -310,18 +311,18 @@ class CheckingClients:
         if wrong:
             raise AssertionError("\n".join(wrong))
 
-    def _check_interrupted(self, error: BaseException) -> None:
+    def _check_interrupted(self, error: BaseException, *, is_strict: bool) -> None:
         """Check the answers so far, when `error` has ended the workload's block early.
 
-        Raise `AssertionError` if they are wrong, or if the block was cancelled before any operation succeeded.
-        Otherwise add a remark to the test's summary.
+        Raise `AssertionError` if they are wrong, and otherwise add a remark to the test's summary. After a
+        cancellation, a mere doubt fails only with `is_strict`. One such doubt is that no operation has succeeded yet.
 
         The check is needed because the test may still pass: it may catch the error, or be cancelling a task.
         """
         __tracebackhide__ = True
         is_cancelled = all(isinstance(leaf, trio.Cancelled) for leaf in flatten_exception_group(error))
-        wrong = self._violations()
-        if is_cancelled and not self._answered:
+        wrong = self._violations(doubts_fail=is_strict or not is_cancelled)
+        if is_cancelled and is_strict and not self._answered:
             wrong.append(f"{NO_SUCCESS_MESSAGE} before it was cancelled")
         if wrong:
             raise AssertionError("\n".join(wrong)) from (None if is_cancelled else error)
@@ -342,14 +343,19 @@ class CheckingClients:
             parts.append(format_noun_with_numbers("shard", shards))
         return f"{' and '.join(parts)} did not serve the clients within {limit_s:g} s" if parts else ""
 
-    def _violations(self) -> list[str]:
+    def _violations(self, *, doubts_fail: bool = True) -> list[str]:
         """Check the recorded answers, and return a description of each violation: a history that is not linearizable or
         too hard to check, a configuration that went back, or what the shard mover has found. The offending operations
-        are also added to the test's timeline."""
+        are also added to the test's timeline. Without `doubts_fail`, one that is not proven becomes a remark."""
         violations = [] if self._mover is None else [*self._mover.violations]
-        step_back = self._config_regression()
+        step_back, remarks = self._config_regression(), self._cluster._faults.remarks
+        if step_back and not (doubts_fail or self._went_back):
+            remarks.append("a controller had no configuration, and the workload was cancelled before it saw a rebuild")
+            step_back = ()
         offending = [*step_back]
-        if (verdict := judge(self.history)).failed:
+        if (verdict := judge(self.history)).verdict == "unknown" and not doubts_fail:
+            remarks.append("the history of the cancelled workload is too hard to check")
+        elif verdict.failed:
             worst = verdict.failed[0]
             offending += dict.fromkeys(
                 (*worst.conflict[:MAX_CONFLICT_OPS_SHOWN], *worst.stuck[:1]) if worst.verdict == "illegal" else ()
@@ -415,8 +421,12 @@ async def checking_clients(
     async with AsyncExitStack() as stack:
         clients = {}
         for name in PUT_FRACTION_BY_CLIENT:
-            made = cluster.client(deadline_s=CLIENT_DEADLINE_S)  # that of `start_cluster` needs no `async with`
-            clients[name] = made if isinstance(made, Client) else await stack.enter_async_context(made)
+            made = cluster.client(deadline_s=CLIENT_DEADLINE_S)
+            if is_from_start_cluster := isinstance(made, Client):  # it needs no `async with`
+                clients[name] = made
+            else:
+                check_in_trio("workload()")
+                clients[name] = await stack.enter_async_context(made)
         load, error = CheckingClients(cluster, clients), None
         load._pace = pace
         try:
@@ -436,6 +446,7 @@ async def checking_clients(
         except trio.Cancelled as cancelled:
             error = cancelled
         if error is not None:
-            load._check_interrupted(error)
+            # With the other clusters, releases have let every cancelled workload pass, so a doubt must not fail it.
+            load._check_interrupted(error, is_strict=is_from_start_cluster)
             raise error
-    load._check_finished(unfinished)
+        load._check_finished(unfinished)  # before the clients are closed, where a cancellation would skip it

@@ -87,6 +87,16 @@ def test_a_call_under_asyncio_says_how_to_make_it(tmp_path: Path) -> None:
             with pytest.raises(ClusterError, match=r"needs Trio's event loop.*asyncio.to_thread"):
                 asyncio.run(call)
         assert asyncio.run(asyncio.to_thread(cluster.run, cluster.leader, 0)) == "server-0-0"
+        blocks = {
+            "crash_at": lambda: cluster.crash_at("server-1-0", "reply"),
+            "pause_at": lambda: cluster.pause_at("server-1-0", "reply"),
+            "workload": cluster.workload,
+            "real cluster": lambda: ProcessCluster(tmp_path / "other"),
+        }
+        for name, block in blocks.items():
+            with pytest.raises(ClusterError, match=rf"{name}\S* needs Trio's event loop.*the whole block") as raised:
+                asyncio.run(block().__aenter__())
+            assert isinstance(raised.value, RuntimeError), "programs of 1.2.0 catch that"
 
 
 @pytest.mark.system
