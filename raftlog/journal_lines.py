@@ -46,6 +46,9 @@ REPEATED_COMPACTION_PREFIX = "compacted repeatedly, now up to "
 
 REQUEST_LINE_PREFIX = "asked by "
 """A leader received a request for a change. The rest of the name says in words who asked, and for what."""
+REMOVAL_REQUEST_TEXT = "remove peer {}"
+REPLACEMENT_REQUEST_TEXT = "replace the disk of peer {}"
+"""The words in such a name for the removal of a peer, and for a new disk. The {} stands for the peer's number."""
 
 # In the following names, each {} stands for a number.
 

@@ -13,7 +13,7 @@ from typing import Any
 from shardkv.peer.calls import Call
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.authors import OPERATOR_AUTHOR
-from shardkv.raftlog.journal_lines import REQUEST_LINE_PREFIX
+from shardkv.raftlog.journal_lines import REMOVAL_REQUEST_TEXT, REPLACEMENT_REQUEST_TEXT, REQUEST_LINE_PREFIX
 from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.net.client_connection import TcpRequest
 from shardkv.raftlog.node import Node
@@ -33,8 +33,8 @@ def _format_cancellation(args: list[Any]) -> str:
 
 CHANGE_DESCRIBER_BY_METHOD: Mapping[int, Callable[[list[Any]], str]] = {
     Method.PEER_ADD: lambda args: f"add peer {args[0]}",
-    Method.PEER_REMOVE: lambda args: f"remove peer {args[0]}",
-    Method.PEER_REPLACE: lambda args: f"replace the disk of peer {args[0]}",
+    Method.PEER_REMOVE: lambda args: REMOVAL_REQUEST_TEXT.format(args[0]),
+    Method.PEER_REPLACE: lambda args: REPLACEMENT_REQUEST_TEXT.format(args[0]),
     Method.PEER_TRANSFER: lambda args: f"hand over to peer {args[0]}",
     # These are the numbers of `shardkv.ctrler.methods.ControllerMethod`, which this layer may not import.
     33: lambda args: f"begin with {_format_groups([gid for gid, _ in args[1]])}",

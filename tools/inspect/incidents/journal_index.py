@@ -14,6 +14,7 @@ from shardkv.raftlog.journal_lines import (
     LAST_HEARTBEAT_ANSWER_LINE,
     LAST_HEARTBEAT_SENT_LINE,
     LEADERLESS_LINE,
+    REQUEST_LINE_PREFIX,
     ElectionCause,
 )
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -122,6 +123,11 @@ class GroupJournals:
             return run.restart_ms
         later = (one for one in self.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation)
         return min((one.started_ms for one in later), default=inf)
+
+    def request_times(self, change: str) -> list[int]:
+        """Return the times at which a leader was asked for `change`, as far as the journals have them."""
+        requests = (line for run in self.runs for line in run.lines if line.name.startswith(REQUEST_LINE_PREFIX))
+        return [line.time_ms for line in requests if line.name.endswith(change)]
 
     def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:
         """Return the logs whose journals begin in this term, or earlier."""

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Literal
 
+from shardkv.raftlog.journal_lines import REMOVAL_REQUEST_TEXT, REPLACEMENT_REQUEST_TEXT
+from shardkv.tools.cluster.files.claim import REPLACED_PEER_SUFFIX
 from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.incidents.commit_gaps import MIN_OUTAGE_MS, CommitGap, commit_gaps
@@ -130,25 +132,42 @@ def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float,
     # earlier one may have nothing to do with this outage.
     quiet_starts = {(run.disk, run.started_ms) for run in down if not ends_leaderless(run)}
     down = [run for run in down if run.restart_ms > proven_ms or (run.disk, run.restart_ms) not in quiet_starts]
-    return _without_former_members(group, down, gap.earliest_ms)
+    return _without_former_members(group, down, gap)
 
 
-def _without_former_members(group: GroupJournals, down: Sequence[PeerRun], earliest_ms: float) -> list[PeerRun]:
-    """Return `down` without the old disks that may have left the group before an outage that began after
-    `earliest_ms`. No journal has the time of a replacement or a removal."""
+def _without_former_members(group: GroupJournals, down: Sequence[PeerRun], gap: CommitGap) -> list[PeerRun]:
+    """Return `down` without the old disks that may have left the group before the outage in `gap`."""
     named = [run for run in down if run.restart_ms < inf or run.disk.name in group.group.labels]
     # The disk that died later is the likelier member, so it is judged first.
     for run in sorted((run for run in down if run not in named), key=lambda run: -run.alive_ms):
-        is_recent = run.alive_ms >= earliest_ms
+        is_recent = run.alive_ms >= gap.earliest_ms
+        removals = group.request_times(REMOVAL_REQUEST_TEXT.format(run.disk.peer))
+        asked_later = {time_ms > gap.until_ms for time_ms in removals}
         if group.next_start_ms(run) < inf:
             # A dead disk is a member until it is replaced, but a disk between it and its known successor may be lost.
             is_named = is_recent or _count_peers(named) < group.blocking_voters
+        # A request may be refused or repeated, so the requests decide only if all are on one side of the outage.
+        elif asked_later == {False}:
+            is_named = False
+        elif asked_later == {True} and _was_disk_of_voter(group, run, gap.until_ms):
+            is_named = True
         else:  # a removed peer is left out if others that outlived it explain the outage
             gone_ms = min(run.ended_by_ms, run.unreachable_ms)
             is_named = is_recent and _count_peers(one for one in down if one.alive_ms > gone_ms) < group.blocking_voters
         if is_named:
             named.append(run)
     return named
+
+
+def _was_disk_of_voter(group: GroupJournals, run: PeerRun, time_ms: float) -> bool:
+    """Return whether the disk of `run` calls its peer a voter, and nothing suggests that it was replaced by
+    `time_ms`."""
+    log = next(log for log in group.logs if log.label == run.disk.name)
+    if log.disk.place.suffix == REPLACED_PEER_SUFFIX:  # the journals may lack the request, as simulated ones do
+        return False
+    first_start_ms = group.runs_of[log.label][0].started_ms  # an earlier request was for this disk, or an older one
+    replacements = group.request_times(REPLACEMENT_REQUEST_TEXT.format(run.disk.peer))
+    return run.disk.peer in dict(log.shape.voters) and not any(first_start_ms < ms <= time_ms for ms in replacements)
 
 
 def _count_peers(runs: Iterable[PeerRun]) -> int:

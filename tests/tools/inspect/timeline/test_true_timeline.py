@@ -8,7 +8,6 @@ from math import inf
 import pytest
 
 from shardkv import disks
-from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.inspect.incidents import collect, commit_gaps, crash_causes, outages
 from shardkv.tools.inspect.report.timeline_page import build_timeline_page
 from shardkv.tools.inspect.timeline import merge_events
@@ -103,7 +102,7 @@ def check_peers_and_cause(history, one, begin_ms, end_ms):
     down = []
     for at, run in enumerate(runs):
         back_ms = next((later.facts[0].time_ms for later in runs[at + 1 :] if later.peer == run.peer), inf)
-        is_removed = run.disk and run.disk.endswith(REMOVED_PEER_SUFFIX) and run.facts[-1].time_ms < begin_ms - 2000
+        is_removed = history.removed_ms.get(run.peer, inf) <= begin_ms
         if run.disk and not is_removed and run.facts[-1].time_ms <= end_ms and back_ms > begin_ms:
             down.append(run)
     down = [run for run in down if run.disk in one.peers or not run.died_unseen]
@@ -253,6 +252,12 @@ def test_the_incidents_of_a_crashed_group_are_true(tmp_path, monkeypatch, seed):
     [
         "replace_after_outage",
         "remove_at_once,blackout",
+        "remove_at_once,split_after_blackout",
+        "remove_after_outages",
+        "remove_learner_after_split",
+        "replace_split_and_remove",
+        "replace_elsewhere_split_and_remove",
+        "remove_new_disk_after_outages",
         "restart_while_cut_off",
         "replace_twice",
         "replace_before_and_after_outage",

@@ -18,6 +18,7 @@ from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor, MonitoredCore
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.tools.testkit.world.base.current import unpatched
+from shardkv.wire.protocol import Method
 from tests.support.disks import write_event_log
 
 FAULTS = ("restart", "stop", "pause", "cut_off", "kill_unseen", "blackout", "replace", "remove", "kill_successor")
@@ -88,6 +89,8 @@ class History:
         """A time within each long outage of which the disks must have a record."""
         self.shutdowns: list[int] = []
         self.blackouts: list[int] = []
+        self.removed_ms: dict[str, int] = {}
+        """From when each removed peer was no voter."""
         self._silent: set[str] = set()
         """The peers that are paused or cut off."""
         self.event_logs: dict[str, list[dict]] = {}
@@ -315,6 +318,7 @@ class History:
         self._silent.update(two)
         await self._long_outage()
         self.cluster.heal()
+        self._silent.clear()
 
     async def _shut_down(self, _: str) -> None:
         names = [name for gid in range(3) for name in self.cluster.addresses(gid)]
@@ -393,7 +397,75 @@ class History:
         await self.cluster.add_peer(0)
         await self._kill(name)
         await self._idle()
+        await self._remove_dead_peer(name)
+
+    async def _remove_dead_peer(self, name: str) -> None:
         self._set_aside(name, name + REMOVED_PEER_SUFFIX)
+        await self.cluster.remove_peer(name)
+        self.removed_ms[name] = self._now_ms()
+
+    async def _remove_after_outages(self, name: str) -> None:
+        """A peer dies for good. Later, each of two leaders dies and comes back. Only then is the first peer removed."""
+        await self._kill(name)
+        for lead_s in (20, 0.7):
+            await self.cluster.settle(0)
+            await trio.sleep(lead_s)
+            await self._kill(leader := await self.cluster.leader(0))
+            await self._long_outage()
+            await self.cluster.start(leader)
+        await self.cluster.settle(0)
+        await self.cluster.add_peer(0)
+        await self._remove_dead_peer(name)
+
+    async def _remove_new_disk_after_outages(self, name: str) -> None:
+        await self._replace_elsewhere(name)
+        await self.cluster.settle(0)
+        await self._remove_after_outages(name)
+        self._name_old_disk_after_its_peer(name)
+
+    async def _remove_learner_after_split(self, name: str) -> None:
+        """A learner dies before its promotion, so it has no part in the outage that follows."""
+        group = self.cluster._group(0)
+        group._add(3, await self.cluster._change_members(group, Method.PEER_ADD, 3, 1))
+        self.cluster._members_changed(group)
+        await self.world._until(lambda: 3 in group.peers and group.peers[3].node.core.state.term > 1, 0.0002)
+        await self._kill("server-0-3")
+        await trio.sleep(20)
+        await self._split(name)
+        await self.cluster.settle(0)
+        await self._remove_dead_peer("server-0-3")
+        self.removed_ms["server-0-3"] = 0
+
+    async def _replace_elsewhere(self, name: str) -> None:
+        """The new disk is on another machine, so the old one is not marked as replaced."""
+        await self._kill(name)
+        await self._idle()
+        self._set_aside(name, f"{name}.old")
+        group, peer = self.cluster._find(name)
+        # The command sends this request, which the leader records. A simulated `replace` does without it.
+        await self.cluster._change_members(group, Method.PEER_REPLACE, peer, group._incarnations[peer] + 1)
+        await self.cluster.replace(name)
+
+    async def _replace_elsewhere_split_and_remove(self, name: str) -> None:
+        await self._replace_split_and_remove(name, elsewhere=True)
+        self._name_old_disk_after_its_peer(name)
+
+    def _name_old_disk_after_its_peer(self, name: str) -> None:
+        """`inspect` does so if the directory is not marked. Call this last, when no other disk can take the name."""
+        for run in self.runs.values():
+            if run.disk == f"{name}.old":
+                run.disk = name
+
+    async def _replace_split_and_remove(self, name: str, *, elsewhere: bool = False) -> None:
+        """Of a removed peer, only the disk that it had long before the outage is kept."""
+        await (self._replace_elsewhere if elsewhere else self._replace)(name)
+        await self.cluster.settle(0)
+        await trio.sleep(20)
+        await self._split(await self.cluster.leader(0))
+        await self.cluster.settle(0)
+        await self.cluster.add_peer(0)
+        await self._kill(name)
+        self._set_aside(name, None)
         await self.cluster.remove_peer(name)
 
     async def _replace_after_outage(self, name: str, *, survivor_too: bool = False) -> None:
@@ -427,9 +499,15 @@ class History:
         await trio.sleep(2)
         await self.rng.choice((self._kill, self._stop_cleanly))(name)
         await trio.sleep(1)
-        self._set_aside(name, name + REMOVED_PEER_SUFFIX)
-        await self.cluster.remove_peer(name)
+        await self._remove_dead_peer(name)
         await self._idle()
+
+    async def _split_after_blackout(self, name: str) -> None:
+        """The new leader leads so briefly that the journals do not prove that it had a majority."""
+        await self._blackout(name)
+        await self.cluster.settle(0)
+        await trio.sleep(1)
+        await self._split(await self.cluster.leader(0))
 
     async def _restart_while_cut_off(self, name: str) -> None:
         """An idle follower asks for votes in vain, and saves nothing when it finds its leader after a restart."""
