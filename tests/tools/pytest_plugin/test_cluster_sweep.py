@@ -22,7 +22,7 @@ from tests.support.pages import ROOT
 from tests.tools.installed import Install
 
 
-def swept(sweep: PointSweep, body: Callable[[SimCluster], Awaitable[None]]) -> dict[str, list[int]]:
+def swept(sweep: PointSweep, body: Callable[[SimCluster], Awaitable[object]]) -> dict[str, list[int]]:
     """How often each peer of group 1 has started, by the crash of the run."""
     starts = {}
 
@@ -101,6 +101,7 @@ def test_a_sample_has_each_point_and_is_called_a_sample() -> None:
     _, *crashes = swept(sweep, write)
     assert sorted(crash.split(":")[1] for crash in crashes) == ["reply", "save.begin", "save.commit", "save.done"]
     assert re.fullmatch(r"4 of \d\d crashes of group 1, .*; a sample of 4", sweep.summary())
+    assert ", covering 1 of 4 points fully and 3 in part (reply, save)" in sweep.summary()  # only one peer replies
 
 
 @pytest.mark.parametrize(
@@ -158,6 +159,13 @@ def test_the_summary_counts_the_replaced_leaders_that_woke(
     assert (summary := sweep.summary()).startswith("2 of 2 pauses of group 0") and not sweep.problem
     assert f"in {woke} of 2 pauses another peer took over and the paused one then woke; {ended} ended during" in summary
     assert ("remark: " in summary) == (not woke)
+
+
+@pytest.mark.medium
+def test_the_remark_says_that_a_single_peer_cannot_be_replaced() -> None:
+    sweep = PointSweep([0], ["config.next.done"], kinds=["pause"])
+    swept(sweep, lambda cluster: cluster.controller_client().move(0, 1))
+    assert "which needs a group of at least three peers" in sweep.summary()
 
 
 @pytest.mark.medium
@@ -234,20 +242,35 @@ def test_pauses_in_a_start_are_skipped_and_counted() -> None:
 
 
 @pytest.mark.slow
-def test_the_manuals_sweep_finds_a_late_freeze_and_its_command_reproduces_it(
-    installed: Install, tmp_path: Path
-) -> None:
+def test_a_sweep_finds_a_late_freeze_and_its_command_reproduces_it(installed: Install, tmp_path: Path) -> None:
     def pytest_says(*words: str) -> str:
         return installed.run(installed.python, "-m", "pytest", *words, cwd=tmp_path).stdout
 
     page = (ROOT / "docs/testing/crash-points.md").read_text(encoding="utf-8")
-    (tmp_path / "test_page.py").write_text("\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)))
+    pages_tests = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    (tmp_path / "test_page.py").write_text("\n".join([*pages_tests, SWEEP_OF_FREEZES]))
     (tmp_path / "conftest.py").write_text(OBEY_LATE_FREEZES)
     said = pytest_says("-k", "[sim]")
-    assert "1 failed, 1 passed" in said and "8 of 8 crashes and pauses" in said and "in 4 of 4 pauses" in said, said
+    assert "1 failed, 2 passed" in said and "8 of 8 crashes and pauses" in said and "in 4 of 4 pauses" in said, said
     said = pytest_says(*shlex.split(re.findall(r"pytest (.* --sim-crash \S+:move.freeze.begin:1:pause)\n", said)[0]))
     assert "is paused at move.freeze.begin" in said and "is resumed" in said and "1 failed" in said, said
 
+
+SWEEP_OF_FREEZES = """
+import pytest
+import trio
+
+@pytest.mark.sim_cluster_sweep("server-0-*", points="move.freeze.*", kinds=["kill", "pause"])
+async def test_a_shard_that_has_come_back_is_served(shardkv_both):
+    async with shardkv_both(replicas=1, shards=1) as cluster, cluster.client() as kv:
+        control = cluster.controller_client()
+        await kv.put("key", b"value")
+        await control.move(0, 2)
+        await control.move(0, 1)
+        await trio.sleep(6)
+        await cluster.settle()
+        assert (await kv.get("key")).value == b"value"
+"""
 
 OBEY_LATE_FREEZES = f"""
 import sys

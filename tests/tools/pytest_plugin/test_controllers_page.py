@@ -4,6 +4,8 @@ import re
 
 import pytest
 
+from tests.mutants.protocol_bugs import BUGS
+from tests.mutants.recovery import failure_with
 from tests.support.inner_pytest import run_pytest
 from tests.support.pages import ROOT, SAVED, code_blocks
 from tests.support.samples import assert_is_excerpt
@@ -27,3 +29,14 @@ def test_the_sample_failures_are_real(tmp_path):
     done = run_pytest(tmp_path, *files, "-k", "[sim", "--tb=short", f"--basetemp={tmp_path / 'runs'}", others=True)
     for sample in samples:
         assert_is_excerpt(without_trace(sample), without_trace(done.stdout))
+
+
+@pytest.mark.slow
+@pytest.mark.virtual
+@pytest.mark.pure
+def test_the_short_sweep_finds_a_late_freeze(tmp_path):
+    """Only the run that fails. tests/test_pages.py runs the whole sweep, without a bug."""
+    (test := tmp_path / "test_pauses.py").write_text(dict(SAVED.findall(PAGE))["test_pauses.py"])
+    (bug,) = (bug for bug in BUGS if bug.name == "stale_freeze")
+    said = failure_with(bug, test, "sim", "--sim-crash=server-0-0:move.freeze.begin:1:pause")
+    assert "shard 0 did not serve the clients" in said, said

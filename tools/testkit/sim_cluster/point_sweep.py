@@ -28,8 +28,8 @@ DEFAULT_PAUSE_S = 5.0
 """How long a pause lasts by default: enough for an election, and for the new leader to finish a change."""
 FAULT_KINDS = ("kill", "pause")
 NO_TAKEOVER_REMARK = (
-    "remark: no run has tested a replaced leader that wakes up, so pause leaders for longer than an election, "
-    "and let the test sleep for down_s before its final checks"
+    "remark: no run has tested a replaced leader that wakes up, which needs a group of at least three peers, "
+    "a pause that outlasts an election, and a sleep of down_s before the test's final checks"
 )
 
 CrashTarget = str | int
@@ -301,11 +301,14 @@ class PointSweep:
             return "no crash was tried"
         tried = {crash.point for crash in self._tried}
         reached = {crash.point for crash in self._found}
+        extent = f"at {len(tried)} of {len(reached)} points"
+        if partly := tried & {crash.point for crash in set(self._found) - set(self._tried)}:
+            extent = f"covering {len(tried - partly)} of {len(reached)} points fully and {len(partly)} in part"
         kinds = sorted({point.partition(".")[0] for point in tried})
         faults = " and ".join(word for kind, word in (("kill", "crashes"), ("pause", "pauses")) if kind in self.kinds)
         parts = [
             f"{len(self._tried)} of {len(self._found)} {faults} of {', '.join(map(_format_target, self.targets))}, "
-            f"at {len(tried)} of {len(reached)} points ({', '.join(kinds)})"
+            f"{extent} ({', '.join(kinds)})"
         ]
         if "*" not in self.points:
             parts.append(f"limited to the points {', '.join(self.points)}")

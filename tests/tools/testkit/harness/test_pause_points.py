@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import runpy
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,7 @@ from shardkv.tools.testkit.harness.scenario import annotate_steps
 from shardkv.tools.testkit.harness.watchdog import find_peer_processes
 from shardkv.tools.testkit.sim_cluster.crash_points import watch_named_points
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
+from tests.support.pages import ROOT, code_blocks
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
 SERVER = "server-1-0"
@@ -149,6 +152,26 @@ def test_a_later_point_is_reached_only_after_the_pause(simulate: Simulate, call:
         assert 2 not in (await control.query()).groups
 
     simulate(body, groups=2)
+
+
+async def test_the_manual_stops_a_leader_twice(shardkv_both, tmp_path):
+    page = (ROOT / "docs/testing/crash-points.md").read_text(encoding="utf-8")
+    (program := tmp_path / "page.py").write_text(code_blocks(page, "python")[-1])
+    await runpy.run_path(str(program))["test_a_leader_stops_twice"](shardkv_both)
+
+
+@pytest.mark.medium
+async def test_a_simulated_asyncio_host_can_set_a_trap(world: World) -> None:
+    async def set_trap() -> None:
+        async with cluster.pause_at(SERVER, "save.done"):
+            await asyncio.Event().wait()
+
+    cluster = await start_cluster(world, **ONE)
+    world.host("operator", set_trap, backend="asyncio")
+    await trio.sleep(0.1)
+    with pytest.raises(KvError):
+        await cluster.client().put("key", b"", deadline_s=1)
+    assert cluster._state(SERVER) == "paused"
 
 
 async def test_a_point_behind_a_pause_that_never_ends_is_not_reached(shardkv_both):
