@@ -27,7 +27,8 @@ def top(request, tmp_path, monkeypatch):
 
 def shard_in(directory):
     """The record of the only shard, after the peer's log."""
-    with open_peer(directory) as peer, peer.view() as view, open_overlay_replayer(view) as player:
+    # The snapshot of a target that was killed early does not have the number of shards yet.
+    with open_peer(directory) as peer, peer.view(shards=1) as view, open_overlay_replayer(view) as player:
         list(player.catch_up(view.log))
         return view.machine.record(player.view, 0)
 

@@ -1,4 +1,4 @@
-"""After a downgrade, the last release runs on, and inspects, a disk whose journal has lines that it does not know."""
+"""After a downgrade, release 1.1.0 runs on, and inspects, a disk whose journal has lines that it does not know."""
 
 import subprocess
 import sys
@@ -27,7 +27,7 @@ def put_group_time_ahead(peer):
         write_group_and_wall_time(txn, stored._replace(wall_ms=stored.wall_ms - HOUR_MS), boot)
 
 
-def test_the_last_release_uses_a_disk_that_records_a_difference_of_the_clocks(tmp_path, tmp_path_factory):
+def test_an_older_release_uses_a_disk_that_records_a_difference_of_the_clocks(tmp_path, tmp_path_factory):
     old = made_once(tmp_path_factory, RELEASE, lambda folder: install_release(folder, RELEASE)) / "bin/python"
     folder = tmp_path / "shardkv-data"
     peer = folder / "server-1-0"

@@ -14,7 +14,7 @@ import shardkv
 from shardkv import disks
 from tests.tools.installed import install_release, made_once
 
-RELEASES = {"0.10.0": "e416081", "1.0.0": "796c340", "1.1.0": "09fd167"}
+RELEASES = {"0.10.0": "e416081", "1.0.0": "796c340", "1.1.0": "09fd167", "1.2.0": "c5bae62"}
 SURFACE = Path(__file__).parents[1] / "surface/surface.txt"
 
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.system]

@@ -97,7 +97,19 @@ def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
 # --- the later releases
 # ------------------------------------------------------------------------------------------------
 
-LATER = ("68f5d17", "d33f166", "5b3992d", "d585126", "023e727", "ed7a4d5", "e416081", "f325438", "796c340", "09fd167")
+LATER = (
+    "68f5d17",
+    "d33f166",
+    "5b3992d",
+    "d585126",
+    "023e727",
+    "ed7a4d5",
+    "e416081",
+    "f325438",
+    "796c340",
+    "09fd167",
+    "c5bae62",
+)
 PROJECTS = ("bank", "client", "controllers", "counter", "disk", "invoices", "library")
 SCRIPTS = ("chaos.py", "count_exactly.py", "count_runs.py", "notes.py")
 """The files of these projects that their tests do not run."""

@@ -17,6 +17,7 @@ RELEASES = {
     "f325438": "0.11.0",
     "796c340": "1.0.0",
     "09fd167": "1.1.0",
+    "c5bae62": "1.2.0",
 }
 
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.system, pytest.mark.real_starts]

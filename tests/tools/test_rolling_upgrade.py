@@ -41,10 +41,12 @@ LEVELS = {
     "f325438": 8,
     "796c340": 8,
     "09fd167": 8,
+    "c5bae62": 8,
 }
 VERSIONS = {commit: f"0.{minor}.0" for minor, commit in enumerate(LEVELS, start=2)} | {
     "796c340": "1.0.0",
     "09fd167": "1.1.0",
+    "c5bae62": "1.2.0",
 }
 PAUSE_S = 4
 """Long enough for a peer to notice that it was paused."""
@@ -318,7 +320,7 @@ def pause_leaders_other_than(new, spared, their_version):
 @pytest.mark.long
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["09fd167"])
+@pytest.mark.parametrize("commit", ["09fd167", "c5bae62"])
 def test_leaders_of_both_versions_are_paused_during_an_upgrade_and_the_cluster_goes_back(tmp_path, released, commit):
     folder, counts = tmp_path / "cluster", {}
     first, second, third = ([f"server-{gid}-{peer}" for gid in (0, 1)] for peer in range(3))
@@ -351,7 +353,9 @@ def test_leaders_of_both_versions_are_paused_during_an_upgrade_and_the_cluster_g
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize("commit", ["d585126", "023e727", "ed7a4d5", "e416081", "f325438", "796c340", "09fd167"])
+@pytest.mark.parametrize(
+    "commit", ["d585126", "023e727", "ed7a4d5", "e416081", "f325438", "796c340", "09fd167", "c5bae62"]
+)
 def test_processes_of_two_versions_share_a_store(tmp_path, released):
     folder, counts, mine = tmp_path / "store", {}, []
     program = LOAD.replace("connect_sync(sys.argv[1]", "open_sync(sys.argv[1], shared=True")
@@ -372,7 +376,7 @@ def test_processes_of_two_versions_share_a_store(tmp_path, released):
 @pytest.mark.system
 @pytest.mark.process
 @pytest.mark.real_starts
-@pytest.mark.parametrize("commit", ["e416081", "f325438", "796c340", "09fd167"])
+@pytest.mark.parametrize("commit", ["e416081", "f325438", "796c340", "09fd167", "c5bae62"])
 def test_a_running_peer_shows_its_disk_and_exports_after_its_package_was_replaced(tmp_path, released, commit):
     """For both, the old peer starts a module by name, and gets today's."""
     environment, folder = shutil.copytree(released.parents[1], tmp_path / "env", symlinks=True), tmp_path / "cluster"
