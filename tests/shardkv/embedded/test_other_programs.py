@@ -1,5 +1,6 @@
 """A store beside other programs: they replace its files, fill its disk, or only read it."""
 
+import importlib
 import multiprocessing
 import os
 import re
@@ -149,6 +150,7 @@ def test_another_user_is_told_whose_store_it_is():
             partial(CliRunner().invoke, cli, [*words, "--dir", f"{disk}/notes"]) for words in (["get", "n"], ["status"])
         )
         assert (get().exit_code, status().exit_code) == (0, 2)  # the other user may be unable to import their modules
+        importlib.import_module("shardkv.tools.cli.interruptions")  # `get` imports this one only when it fails
         for opened in ("", "notes", "notes/state"):
             (disk / opened).chmod(0o755)
             if not (pid := os.fork()):

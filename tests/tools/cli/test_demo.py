@@ -53,7 +53,8 @@ def test_it_tells_its_story_and_the_pasted_command_shows_the_disk_that_was_recov
         r"Killed (\S+) .* \1 restarted, and recovered configuration 2 .*? entry (\d+),", story
     )
     assert "While it was down, group 2 joined and took over 6 shards (configuration 3)" in story
-    assert not re.search("kvraft|5D|write-up", story)
+    words = re.sub(r"(?<!\S)'?/\S+", "", story)  # without the paths, whose random names may contain "5D"
+    assert not re.search("kvraft|5D|write-up", words)
     shown = subprocess.run(output.splitlines()[-1], shell=True, **how).stdout
     assert f"{killed} would recover configuration 2, from the snapshot at index {snapshot}" in shown
     assert sum(file.stat().st_size for file in tmp_path.rglob("*")) < 1 << 20

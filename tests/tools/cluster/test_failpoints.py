@@ -365,6 +365,10 @@ async def repairing(it: Bench) -> None:
     """A peer with a damaged entry, and then with a damaged line of its journal, is killed at each step of the
     repair."""
     name = await it.role(1, "follower")
+    with trio.fail_after(30):
+        # A follower that has just installed a snapshot has no entry to damage.
+        while (info := peer_info(it.cluster.folder / name))["last"] == info["base"]:
+            await it.kv.put(f"after the snapshot {trio.current_time()}", b"")
     await it.cluster.kill(name)
     for table, step in (("entries", "start.repair"), ("journal", "rewrite")):
         engine = LmdbEngine.open_readonly(it.cluster.folder / name / "log", LOG_TABLES)

@@ -1,8 +1,10 @@
 """Prints the user's id and the verdicts on the corpus. Started by root, it runs as `nobody`."""
 
+import codecs
 import ctypes
 import json
 import os
+import subprocess
 import tempfile
 from contextlib import chdir
 
@@ -15,17 +17,17 @@ NOBODY, PR_SET_DUMPABLE = 65534, 4
 def verdict(name):
     _, make, variant = CASES[name]
     setup, action, check = make(variant)
-    with tempfile.TemporaryDirectory() as folder:
-        os.mkdir(f"{folder}/read-only")
-        os.symlink("nowhere", f"{folder}/read-only/link")
-        os.chmod(f"{folder}/read-only", 0o500)
-        try:
-            check_crashes(action, setup=setup, check=check, folder=folder, runs=25)
-        except NotSimulated:
-            return REFUSED
-        except AssertionError:
-            return BUG
-        return SAFE
+    folder = tempfile.mkdtemp()
+    os.mkdir(f"{folder}/read-only")
+    os.symlink("nowhere", f"{folder}/read-only/link")
+    os.chmod(f"{folder}/read-only", 0o500)
+    try:
+        check_crashes(action, setup=setup, check=check, folder=folder, runs=25)
+    except NotSimulated:
+        return REFUSED
+    except AssertionError:
+        return BUG
+    return SAFE
 
 
 def main():
@@ -36,6 +38,8 @@ def main():
                 setup, _, check = make(variant)
                 setup()
                 check(False)
+        for encoding in ("ascii", "latin-1"):  # Python's own modules may be only for root too
+            codecs.lookup(encoding)
         os.setgroups([])
         os.setgid(NOBODY)
         os.setuid(NOBODY)
@@ -43,6 +47,8 @@ def main():
         tempfile.tempdir = None
     with tempfile.TemporaryDirectory() as tempfile.tempdir:
         print(json.dumps([os.getuid(), {name: verdict(name) for name in CASES}]))
+        # Python 3.11.7 cannot clean up a read-only folder that has a dangling link.
+        subprocess.run(["chmod", "-R", "u+w", tempfile.tempdir], check=True)
 
 
 if __name__ == "__main__":
