@@ -40,6 +40,7 @@ LARGE = (
     "-c 1 -r 1 -o 1 -f 1 --only remove late",
     "-e 1 -r 1 -f 1",
     "-e 1 -c 1 --voters 5 --depth 4",
+    "-e 2 -w 1 -f 2 --depth 5 --safety-only",
 )
 
 

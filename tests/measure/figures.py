@@ -79,13 +79,32 @@ def recovery(printed: str) -> str:
 
 
 def controllers(printed: str) -> str:
-    rows: dict[str, dict[str, str]] = {}
-    for one in results(printed):
-        store = "one `kvsrv`" if one["store"] == "kvsrv" else f"a `kvraft` of {one['peers']}"
-        seconds = one["figures"]["seconds"]["rounds"] if one["case"] else None
-        rows.setdefault(store, {})[one["down"]] = f"{min(seconds):.2f} to {max(seconds):.2f}" if seconds else ""
-    heads = ("the configuration is on", "nobody is killed", "a follower is killed")
-    return markdown(heads, ((store, found["nobody"], found["follower"]) for store, found in rows.items()))
+    """Return the medians of each store, and a sentence that compares three controllers with one server."""
+    found = {(one["store"], one["peers"], one["down"]): one["figures"] for one in results(printed)}
+    rows = []
+    for (store, peers, down), healthy in found.items():
+        if down == "nobody":
+            name = "one `kvsrv`" if store == "kvsrv" else f"a `kvraft` of {peers}"
+            calls = format_median(healthy, "query_p50_ms", ".2f"), format_median(healthy, "change_p50_ms", ".0f")
+            rows.append((name, *calls, demo_seconds(healthy), demo_seconds(found[store, peers, "follower"])))
+    heads = ("the configuration is on", "a query, ms", "a move, ms", "the demo, s", "with a follower killed, s")
+    one, three = found["kvsrv", 1, "nobody"], found["kvraft", 3, "nobody"]
+    query, move, demo = (
+        three[name]["median"] / one[name]["median"] for name in ("query_p50_ms", "change_p50_ms", "seconds")
+    )
+    return (
+        f"{markdown(heads, rows)}\n\n"
+        f"**With three controllers instead of one server, a query of the configuration takes {query:.1f} times as long, "
+        f"a move of a\nshard {move:.1f} times, and the whole demo {demo:.1f} times.**"
+    )
+
+
+def demo_seconds(figures: Mapping[str, Any]) -> str:
+    """Return the median with the range of the rounds, or nothing for a case that does not exist."""
+    if not figures:
+        return ""
+    rounds = figures["seconds"]["rounds"]
+    return f"{format_median(figures, 'seconds')} ({min(rounds):.2f} to {max(rounds):.2f})"
 
 
 class Table(NamedTuple):
@@ -106,7 +125,7 @@ TABLES = {
     "recovery": Table("shardkv bench recovery --parts fail-over --trials 12 --json", recovery),
     "restart": Table(f"{MEASURE}restart"),
     "controllers": Table(
-        "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
+        "shardkv bench controllers --networks reliable --down nobody,follower --rounds 11 --json", controllers
     ),
     "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
@@ -157,8 +176,8 @@ def headlines(page: str) -> str:
     return (
         f"[Measured]({PERFORMANCE}) with version {versions} on {cores} cores, with three peers and every write synced:\n\n"
         f"{table}\n\n"
-        "etcd was driven by its Go client, and shardkv by a load generator that is faster than\n"
-        f"[its Python client]({PERFORMANCE}#from-a-python-program).\n"
+        "etcd was driven by its Go client, and shardkv by a load generator. The Python client has\n"
+        f"[its own figures]({PERFORMANCE}#from-a-python-program).\n"
         f"When shardkv's leader is killed, writes pause for about {rounded(pause)} ms."
     )
 

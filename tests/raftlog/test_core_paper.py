@@ -58,6 +58,13 @@ def test_5_1_a_request_of_an_older_term_is_refused_and_told_the_newer_one() -> N
     assert isinstance(reply, HeartbeatReply) and reply.term == 2
 
 
+def test_5_1_entries_from_a_leader_of_an_older_term_are_not_taken() -> None:
+    played = run_script("cluster 3")
+    send(played, 1, 0, Heartbeat(7, 0))
+    send(played, 1, 2, AppendEntries(6, LogId(1, 1), (entry(6, 2),), 0))
+    assert state(played, 1).log.last == LogId(1, 1) and state(played, 1).leader == 0
+
+
 def test_what_an_old_leader_is_told_counts_no_recovering_peer_and_ends_no_alarm() -> None:
     """The old leader may lead the present term too: the answer to its old request would be one to its newest round."""
     played = script_after_election()
@@ -88,6 +95,12 @@ def test_5_2_at_most_one_vote_in_a_term_first_come_first_served() -> None:
     (second,) = send(played, 2, 1, RequestVote(7, LogId(1, 1)))
     (again,) = send(played, 2, 0, RequestVote(7, LogId(1, 1)))
     assert [first, second, again] == [VoteReply(7, True), VoteReply(7, False), VoteReply(7, True)]
+
+
+def test_5_2_a_new_term_brings_a_new_vote() -> None:
+    played = run_script("cluster 3")
+    send(played, 2, 0, RequestVote(7, LogId(1, 1)))
+    assert send(played, 2, 1, RequestVote(8, LogId(1, 1))) == [VoteReply(8, True)]
 
 
 def test_5_2_the_vote_survives_a_restart() -> None:
@@ -132,6 +145,14 @@ def test_5_3_an_append_that_does_not_fit_is_refused_with_a_hint() -> None:
     played = script_after_election()
     (reply,) = send(played, 1, 0, AppendEntries(2, LogId(2, 9), (entry(2, 10),), 0))
     assert isinstance(reply, AppendReply) and reply.match is None and reply.hint == 3
+
+
+@pytest.mark.parametrize("term", [1, 3])
+def test_5_3_an_append_is_refused_if_the_entry_before_it_has_another_term(term: int) -> None:
+    played = run_script("cluster 3 log 1 2 2")
+    (reply,) = send(played, 1, 0, AppendEntries(3, LogId(term, 4), (entry(3, 5),), 0))
+    assert isinstance(reply, AppendReply) and reply.match is None
+    assert state(played, 1).log.last == LogId(2, 4)
 
 
 def test_5_3_conflicting_entries_are_replaced_by_the_leaders() -> None:

@@ -1,6 +1,7 @@
 """`make figures` writes what was measured into its place, and nothing else."""
 
 import json
+import re
 import shlex
 import shutil
 
@@ -91,11 +92,20 @@ def test_each_load_of_the_servers_stands_beside_the_same_of_etcd():
         figures.servers(report(found[0], result("etcd", 1, 200, "JSON gateway, wrk")))
 
 
-def test_a_single_controller_has_no_follower_to_kill():
-    one = {"store": "kvsrv", "peers": 1}
-    nobody = {**one, "down": "nobody", "case": True, "figures": medians(seconds=0.3)}
-    printed = report(nobody, {**one, "down": "follower", "case": False, "figures": {}})
-    assert figures.controllers(printed).splitlines()[2:] == ["| one `kvsrv` | 0.30 to 0.60 |  |"]
+def test_three_controllers_are_compared_with_one_server_which_has_no_follower_to_kill():
+    one, three = {"store": "kvsrv", "peers": 1}, {"store": "kvraft", "peers": 3}
+    printed = report(
+        {**one, "down": "nobody", "figures": medians(seconds=0.3, query_p50_ms=0.5, change_p50_ms=10)},
+        {**one, "down": "follower", "figures": {}},
+        {**three, "down": "nobody", "figures": medians(seconds=0.36, query_p50_ms=1, change_p50_ms=15)},
+        {**three, "down": "follower", "figures": medians(seconds=0.4, query_p50_ms=7, change_p50_ms=70)},
+    )
+    table, sentence = figures.controllers(printed).split("\n\n")
+    assert table.splitlines()[2:] == [
+        "| one `kvsrv` | 0.50 | 10 | 0.30 (0.30 to 0.60) |  |",
+        "| a `kvraft` of 3 | 1.00 | 15 | 0.36 (0.36 to 0.72) | 0.40 (0.40 to 0.80) |",
+    ]
+    assert re.findall(r"([\d.]+) times", sentence) == ["2.0", "1.5", "1.2"]
 
 
 def test_an_unknown_table_is_refused_before_anything_is_measured(capsys):
