@@ -60,6 +60,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[PORT_SLICE_ENV_VAR] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
     config.pluginmanager.import_plugin("tests.support.file_times")
     config.pluginmanager.import_plugin("tests.support.known_marks")
+    config.pluginmanager.import_plugin("tests.support.passed_folders")
     config.pluginmanager.import_plugin("tests.any_speed")
     config.pluginmanager.import_plugin("tests.support.campaigns")
     config.addinivalue_line("markers", "real_starts: its programs are not forks; see tests/support/forks.py")

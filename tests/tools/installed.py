@@ -23,6 +23,7 @@ from tests.tidy_rules import LINKED, PACKAGES
 CHECKOUT = Path(__file__).resolve().parents[2]
 LIMIT_S = 100.0
 ADDED = "added.json"
+MADE_ONCE = "made-once"
 WITHOUT_HYPOTHESIS = ("-p", "no:trio", "-p", "no:hypothesispytest")
 """Options of pytest. To load Hypothesis takes a second, longer than most tests that we start in another process."""
 OURS = re.compile(r"shardkv|__editable__|__pycache__")
@@ -91,7 +92,8 @@ def made_once(factory: pytest.TempPathFactory, name: str, make: Callable[[Path],
     """A folder that all tests share, also those of pytest-xdist's other workers. The first one that needs it makes
     it."""
     base = factory.getbasetemp()
-    base = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
+    base = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / MADE_ONCE
+    base.mkdir(exist_ok=True)
     folder, whole = base / name, base / f"{name}.whole"
     with (base / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
