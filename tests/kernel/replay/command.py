@@ -23,8 +23,8 @@ from tests.kernel.replay.cluster import Cluster
 from tests.kernel.replay.workload import Facts, Workload
 from tests.kernel.trial import Failed, progress
 
-FILE_SYSTEMS = {"ext4": "e2fsprogs", "xfs": "xfsprogs", "btrfs": "btrfs-progs"}
-"""The package that has the mkfs of each."""
+FILE_SYSTEMS = {"ext4": "e2fsprogs", "xfs": "xfsprogs"}
+"""The package that has the mkfs of each. Do not add btrfs: mounting one of its crash states has crashed the kernel."""
 RECORDING_LIMIT_S, STATE_LIMIT_S = 600, 300
 FAILURES_MAX = 5
 
