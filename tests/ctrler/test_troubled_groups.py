@@ -58,7 +58,7 @@ async def test_a_key_that_comes_after_that_look_keeps_all_shards_at_the_last_gro
     assert await rig.owners() == (1, 1, 1, 1)
 
 
-@pytest.mark.parametrize(("reply", "why"), [(NO, "level 8: no"), ([12, "?"], "not know levels"), ([99], "format")])
+@pytest.mark.parametrize(("reply", "why"), [(NO, "level 8: no"), ([12, "?"], r"level 8: \?"), ([99], "format")])
 @on_fakes
 async def test_a_group_that_does_not_take_the_level_does_not_join(rig, reply, why):
     rig.solo.level = 8

@@ -67,8 +67,8 @@ def test_a_copy_from_before_the_group_shrank_to_two_does_not_block_it():
     assert script.serves() and script.core(1).state.times_gone_back
 
 
-@pytest.mark.parametrize(("level", "peers", "needed"), [(3, 2, False), (4, 2, True), (4, 3, False)])
-def test_only_a_small_group_of_level_4_has_the_other_heartbeat(level, peers, needed):
+@pytest.mark.parametrize(("level", "peers", "needed"), [(3, 2, True), (4, 2, True), (4, 3, False)])
+def test_only_a_small_group_has_the_other_heartbeat(level, peers, needed):
     script = Script()
     members = Membership(tuple(Member(peer, 1) for peer in range(peers)), level=level)
     script.peers = [Peer(peer, members, []) for peer in range(peers)]

@@ -280,7 +280,7 @@ def test_a_file_may_be_named_like_the_standard_stream(file, tmp_path, monkeypatc
     do("backup", "./-", "--folder", "old")
     assert "fine" in do("inspect", "verify", "./-")
     bare = call("inspect", "verify", "-")
-    assert bare.exit_code == 0 and "not a standard stream" in bare.stderr
+    assert bare.exit_code == 2 and "for a file named -, write ./-" in bare.stderr
     assert do("restore", "./-", "--folder", "new", "--json")["keys"] == 4
 
 

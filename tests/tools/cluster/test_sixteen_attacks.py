@@ -164,7 +164,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
         await cluster.kill(PEER)
         with (cluster.folder / f"{PEER}.toml").open("a") as settings:
             settings.write(LIMITS)
-        writer = (await grant_role_tokens(cluster, Role.WRITE))[Role.WRITE]
+        writer = (await grant_role_tokens(cluster._local, Role.WRITE))[Role.WRITE]
         await cluster.start(PEER)
         await wait_for_token(cluster, writer, 1, known=True)
         async with cluster.client() as kv:
