@@ -138,7 +138,7 @@ class ShardInstaller:
 
 async def announce_restore(controller: Controller, source: str, groups: GroupAddresses) -> GroupAddresses:
     """Record at the controllers that a restore from `source` has begun, so that they refuse a join. Call this before
-    installing anything. It needs `features.AWAITED_REBUILD_OR_RESTORE`.
+    installing anything.
 
     Return the groups with which the restore first began. Raises `Refused` if `groups` lacks one of those, because two
     groups would then get the same shard.

@@ -31,7 +31,6 @@ from shardkv.machine.versioned import decode_row
 from shardkv.peer.kvsrv import group_time_if_started_at
 from shardkv.peer.replica import wall_ms
 from shardkv.places import MANIFEST_FILE
-from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.store.engine import ReadTxn, StoreError
@@ -43,7 +42,7 @@ from shardkv.tools.backup.source import FrozenGroupStandIn
 from shardkv.tools.backup.take import SHARD_PROGRESS_TIMEOUT_S
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import Manifest
-from shardkv.tools.cluster.old_keys import KeySource, in_process_controller
+from shardkv.tools.cluster.old_keys import KeySource, in_process_controller, wait_for_served_level
 from shardkv.tools.cluster.remote.peer_calls import controller_client
 from shardkv.tools.common.failure import warn
 from shardkv.wire.limits import MAX_PAGE_BYTES
@@ -93,7 +92,7 @@ class EmbeddedStoreKeySource(KeySource):
         self.summary(0)
 
     async def fill(
-        self, rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, level: int, tell: Callable[[str], None]
+        self, rpc: RpcClient, manifest: Manifest, groups: GroupAddresses, tell: Callable[[str], None]
     ) -> None:
         """Install the store's keys in `groups`, waiting for groups that do not answer. If the store was itself
         restored, also publish a first configuration whose number fits its version floor. Raises `StoreError`,
@@ -102,15 +101,16 @@ class EmbeddedStoreKeySource(KeySource):
             self.shards, groups, min_config_num_for_change_counter(self._record.changes) if self._record.floor else 1
         )
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
+        level = await wait_for_served_level(rpc, manifest, SHARD_PROGRESS_TIMEOUT_S)
         await ShardInstaller(config, level).install_all(FrozenGroupStandIn(self, None), targets, tell)
         if self._record.floor:
             await publish_config(in_process_controller(rpc, manifest), config, groups, wall_ms)
             return
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=None)
         if (config_now := routing.current if routing.current.num else routing.next) is not None:
-            await self._check_after_join(targets, config_now, level)
+            await self._check_after_join(targets, config_now)
 
-    async def _check_after_join(self, targets: Mapping[int, GroupCaller], config: ShardConfig, level: int) -> None:
+    async def _check_after_join(self, targets: Mapping[int, GroupCaller], config: ShardConfig) -> None:
         """Check for lost keys after somebody else has joined a group during the copy.
 
         Such a join creates the missing shards empty, with the copy's configuration number, so the `ShardInstaller`
@@ -118,23 +118,22 @@ class EmbeddedStoreKeySource(KeySource):
         Otherwise warn, because after enough writes a created shard looks like a copied one.
         """
         text = "a group has joined during the copy"
-        if level >= features.CONTROLLER_REBUILDS:
-            held = {
-                gid: (await fetch_shard_listing(targets[gid], SHARD_PROGRESS_TIMEOUT_S)).shards
-                for gid in targets.keys() & config.shards
-            }
-            lacking = 0
-            for shard, gid in enumerate(config.shards):
-                if (record := held.get(gid, {}).get(shard)) is None:  # the first change creates it, if it has not yet
-                    is_created = config.num == 1
-                else:  # the copy has the folder's count of changes, and that never falls
-                    is_created = record.state == State.SERVING and record.changes < self._record.changes
-                lacking += is_created and self._has_keys(shard)
-            if lacking:
-                raise ClusterError(
-                    f"{text}, and {lacking} of {self.shards} shards lack their keys. The folder still has all: copy it "
-                    f"into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
-                )
+        held = {
+            gid: (await fetch_shard_listing(targets[gid], SHARD_PROGRESS_TIMEOUT_S)).shards
+            for gid in targets.keys() & config.shards
+        }
+        lacking = 0
+        for shard, gid in enumerate(config.shards):
+            if (record := held.get(gid, {}).get(shard)) is None:  # the first change creates it, if it has not yet
+                is_created = config.num == 1
+            else:  # the copy has the folder's count of changes, and that never falls
+                is_created = record.state == State.SERVING and record.changes < self._record.changes
+            lacking += is_created and self._has_keys(shard)
+        if lacking:
+            raise ClusterError(
+                f"{text}, and {lacking} of {self.shards} shards lack their keys. The folder still has all: copy it "
+                f"into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
+            )
         warn(f"{text}, so keys may be missing. Compare them with the folder")
 
     def _has_keys(self, shard: int) -> bool:
