@@ -5,16 +5,16 @@ Each entry has a level, and is applied by the rules of that level forever. The l
 gives each entry the level of the latest membership in its log. To raise the level, it appends the same members with a
 higher one. `shardkv.raftlog.features` says what each level has added.
 
-**The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies
-everything as that program does. So a new command, a new stored field and a new result each need a new level.
+**The rule**: an entry of level N holds nothing that the first program of level N cannot read, and is applied as that
+program does. So a new command, a new stored field and a new result each need a new level. A message need only be
+understood by the previous release.
 
 A program *offers* all levels up to its `HIGHEST_LEVEL`. One that does not offer the level of its group is kept out:
 
 * The stamp of a database rises in the transaction that first stores something of the new level
   (`shardkv.raftlog.storage`). An older program does not open it.
 * Peers name the level that they offer in the handshake, and are refused if a higher one is committed.
-* A peer that gets an entry or a snapshot of an unknown level stops before it stores it (`UnknownLevel`). Version 0.1.0
-  does not look at levels, but it cannot decode a membership of level 2, so it never has an entry after that.
+* A peer that gets an entry or a snapshot of an unknown level stops before it stores it (`UnknownLevel`).
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class GroupLevelControl:
     """The `FeatureLevelControl` of a Raft group. `offered(peer)` is the highest level of another member, None if it is
     not connected.
 
-    An unreachable member does not block the change: `shardkv upgrade` has asked all peers before, and a group that
-    joins later has no choice.
+    An unreachable member does not block the change. Every program that can connect offers `LOWEST_SERVED_LEVEL`. For a
+    higher level, `shardkv upgrade` has asked all peers before, and a group that joins later has no choice.
     """
 
     def __init__(self, node: Node, offered: Callable[[PeerId], int | None]) -> None:

@@ -42,6 +42,7 @@ These keep in touch with the rest of the cluster:
     members         asks for a group's members, and adds or removes one
     address_book    learns where the other members are, and whether this peer was removed
     address_report  exchanges addresses with the controllers
+    level_follower  raises a group of an earlier release to the level of its controllers
     standing        decides which controllers to believe, and learns whether the group is retired
     tokens          keeps the list of tokens up to date
     shard_check     compares the number of shards with that of the controllers

@@ -8,6 +8,7 @@ import trio
 
 import shardkv
 from shardkv.machine.shards import State
+from shardkv.raftlog.types import LOWEST_SERVED_LEVEL
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
 from shardkv.wire.shard_copy import is_live_position
@@ -54,6 +55,8 @@ def test_the_move_ends_with_every_key(top, monkeypatch):
         until(lambda: json.loads(call("ctrl", "query", "--json"))["shards"] == [2])
         trio.run(as_client)
         until(lambda: shard_in(top / SOURCE).state is State.DELETED)
+        rows = call("status", "--json").splitlines()
+        assert {json.loads(row)["level"] for row in rows} == {LOWEST_SERVED_LEVEL}
     finally:
         call("down")
     assert shard_in(top / TARGET).state is State.SERVING

@@ -13,7 +13,8 @@ from shardkv.ctrler.methods import ControllerMethod
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import CallFailed, Denied, WrongServer
-from shardkv.raftlog.types import Member, Membership
+from shardkv.raftlog.types import HIGHEST_LEVEL, Member, Membership
+from shardkv.version import VERSION
 from shardkv.wire.protocol import Method
 
 NEW_KEYS = ("members", "followers", "controllers_unheard_s")
@@ -46,9 +47,9 @@ class FakePeers:
                     "peer": peer,
                     "cluster": "ab",
                     "incarnation": 1,
-                    "version": "0.4.0",
-                    "level": 4,
-                    "level_max": 4,
+                    "version": VERSION,
+                    "level": HIGHEST_LEVEL,
+                    "level_max": HIGHEST_LEVEL,
                     "role": "leader" if peer == peers[0] else "follower",
                     "leader": peers[0],
                     "term": 12,

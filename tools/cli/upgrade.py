@@ -31,13 +31,13 @@ from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, Failur
 def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool) -> None:
     """Upgrade a cluster from an earlier release. Safe to interrupt and rerun.
 
-    First do a rolling restart with the new version. This command then raises the running cluster's feature level, if
-    every peer supports it. After that you cannot downgrade.
+    A running cluster raises its feature level by itself once its peers have this version. This command raises it at
+    once, if every peer answers, and waits for that.
 
     A cluster of the first release is migrated offline instead. Stop it, and put the directories and settings of all its
     peers in --dir. The original stays in DIR/before-upgrade.
 
-    Exit code 1 if a peer is unreachable or still runs the old version, or if the upgrade is not finished. If the
+    Exit code 1 if a peer is unreachable, or if the upgrade is not finished. If the
     cluster has the level already, an unreachable peer only causes a warning.
 
     \b

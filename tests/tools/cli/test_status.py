@@ -438,17 +438,60 @@ def test_a_paused_and_a_dead_peer_do_not_count():
     assert health.groups[1].survives() == 0 and not health.is_fine()
 
 
-def test_the_level_is_told_and_what_is_left_of_an_upgrade(status):
-    def text(*levels):
-        peers = FakePeers({0: [0], 1: [0]})
-        for gid, (now, most) in enumerate(levels):
-            peers.said[gid, 0] |= {"level": now, "level_max": most}
-        return status(peers).text.partition("level: ")[2].partition(" controllers:")[0]
+def at_levels(levels, previous=()):
+    """Three controllers, group 1 with all shards, and group 2, which has not joined."""
+    peers = FakePeers({0: [0, 1, 2], 1: [0, 1, 2], 2: [0]})
+    peers.routing = Routing(config(1, 1, 1), None, {1: peers.routing.addresses[1]})
+    for peer, said in peers.said.items():
+        said |= {"level": levels[peer[0]]} | ({"version": "1.3.0"} if peer in previous else {})
+    return peers
 
-    assert text((1, 2), (1, 1)) == "1"
-    assert text((1, 2), (1, 2)) == "1; all peers support 2: see `shardkv upgrade --help`"
-    assert text((2, 2), (1, 2)).startswith("2, but group 1 at 1")
-    assert text((2, 2), (2, 2)) == "2"
+
+@pytest.mark.parametrize(
+    ("levels", "previous", "code", "words"),
+    [
+        ((5, 5, 5), [(0, 0), (0, 2)], 0, "still run 1.3.0 have the new version: server-0-0, server-0-2"),
+        (
+            (5, 5, 5),
+            [(0, 2), (1, 0)],
+            1,
+            "the cluster keeps the unsafe rules of level 5, and rises to 8 when its leader",
+        ),
+        ((8, 7, 8), [(1, 0)], 0, "group 1 keeps the unsafe rules of level 7, and rises to 8 when the peers that still"),
+        ((8, 1, 8), [(0, 0)], 1, "its leader server-1-0 runs a version after 1.3.0 and can reach the controllers"),
+    ],
+)
+def test_an_old_level_fails_unless_it_only_waits_for_the_previous_release(status, levels, previous, code, words):
+    told = status(at_levels(levels, previous))
+    assert (told.code, told.rows[0, 0]["unfinished"]) == (code, ["upgrade"] * code)
+    assert words in told.text and f"level: {levels[0]}" in told.text and told.text.count("unsafe rules") == 1
+
+
+@pytest.mark.parametrize("previous", [[], [(0, 0)]])
+def test_an_old_level_is_blamed_on_the_change_that_runs(status, previous):
+    peers = at_levels((1, 1, 1), previous)
+    peers.routing = Routing(config(1, 1, 1), config(2, 1, 1), peers.routing.addresses)
+    told = status(peers)
+    assert told.code == 1 and "when change 2 has ended or is cancelled" in told.text
+    assert "$ shardkv ctrl status" in told.text
+
+
+def test_an_old_level_is_blamed_on_a_missing_leader(status):
+    peers = at_levels((8, 5, 8))
+    del peers.said[1, 0], peers.said[1, 1]
+    assert "level 5, and rises to 8 when it has a leader" in status(peers).text
+
+
+def test_a_level_that_rises_meanwhile_and_that_of_a_group_without_shards_are_no_problem(status):
+    peers = at_levels((1, 1, 1))
+
+    def rise(now):
+        for (gid, _), said in peers.said.items():
+            said["level"] = 8 if gid != 2 and now > PROBLEM_GRACE_PERIOD_S / 2 else 1
+
+    peers.meanwhile = rise
+    told = status(peers, {0: 3, 1: 3, 2: 1})
+    assert told.code == 0 and "level: 8, but group 2 at 1 controllers:" in told.text and "unsafe" not in told.text
 
 
 def test_a_shard_counts_only_if_a_client_can_read_it(status):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,15 +18,23 @@ from shardkv.ctrler.api import ControllerClient, upgrade_cluster_level
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.storage import LOG_TABLES
-from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL, LOWEST_SERVED_LEVEL
 from shardkv.store.failpoints import EXIT_CODE, FAILPOINTS
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import group_feature_levels, peer_statuses, set_and_list_failpoints
+from shardkv.tools.cluster.old_keys import in_process_controller
+from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.remote.peer_calls import (
+    group_feature_levels,
+    open_rpc_client,
+    peer_statuses,
+    set_and_list_failpoints,
+)
 from shardkv.tools.inspect.cluster.reader_client import peer_info
 from shardkv.tools.inspect.verdict.run_checks import problem_texts_by_place
 from shardkv.tools.serve import main as serve
+from tests.releases.stored import expected, unpack, use
 from tests.support.clusters import clients, controller_addresses, running_cluster
 from tests.tools.inspect.small_peer import damage_record
 
@@ -204,49 +214,75 @@ async def test_killed_at_every_place_in_every_role(tmp_path: Path, monkeypatch: 
 async def test_a_controller_killed_at_every_place_of_an_upgrade(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardkv.tools.cluster.local.HIGHEST_LEVEL", FIRST_LEVEL)  # as an earlier release made it
-    async with bench(tmp_path / "c", Layout(ctrl_peers=3, groups=2, replicas=2, join=False), monkeypatch) as it:
+    """The cluster was stored at level 1. Group 2 has a wrong address for its controllers, so only they can raise it."""
+    monkeypatch.setenv("SHARDKV_FAILPOINTS", "")
+    top = unpack("data-68f5d17", tmp_path)
+    cluster, stored = LocalCluster(top / "cluster"), expected(top, "cluster")
+    controllers = cluster.addresses(0)
+    monkeypatch.setenv("SHARDKV_TOKEN", (cluster.folder / "admin.token").read_text().strip())
+    unused = f"127.0.0.1:{free_ports(1)[0]}"
+    for file in cluster.folder.glob("server-2-*.toml"):
+        file.write_text(re.sub(r"(?m)^controllers = .*", f'controllers = ["{unused}"]', file.read_text()))
 
-        async def upgrades() -> None:
-            while True:
-                with suppress(KvError):
-                    await upgrade_cluster_level(it.ctl, HIGHEST_LEVEL)
+    async def has_levels(*levels: int) -> None:
+        with trio.fail_after(30):
+            while group_feature_levels(await cluster.status()) != dict(enumerate(levels)):
                 await trio.sleep(0.1)
 
-        async def joins_without_a_leader() -> None:
-            """A group with a leader would be raised before the change begins, not by its first shard."""
-            await it.cluster.kill("server-2-1")
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(it.changes)
-                while (await it.ctl.routing()).next is None:
-                    await trio.sleep(0.05)
-                with trio.CancelScope(shield=True):
-                    await it.cluster.start("server-2-1")
+    async def until_controllers_run(count: int) -> None:
+        with trio.fail_after(30):
+            while len(cluster.running(0)) > count:
+                await trio.sleep(0.02)
 
-        await it.kv.put("k", b"v")
-        it.acknowledged["k"] = b"v"
-        for point in (f"upgrade.{step}.{at}" for step in ("controllers", "group") for at in ASKED):
-            await it.strike(await it.role(0, "leader"), point, upgrades)
-        await upgrade_cluster_level(it.ctl, HIGHEST_LEVEL)
-        assert group_feature_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: FIRST_LEVEL}
-        name = await it.role(0, "leader")
-        for peer in it.cluster.addresses(0).keys() - {name}:  # the next leader goes on with the change at once
-            await set_and_list_failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=kill"])
-        await it.kill_at(name, "move.upgrade.begin", joins_without_a_leader)
-        with trio.fail_after(30):
-            while len(it.cluster.running(0)) > 1:
-                await trio.sleep(0.02)
-        it.hit.add("move.upgrade.done")
-        for peer in it.cluster.running(0):
-            await set_and_list_failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=off"])
-        for peer in it.cluster.addresses(0).keys() - it.cluster.running(0):
-            await it.cluster.start(peer)
-        with trio.fail_after(30):
-            while 2 not in (await it.ctl.query(deadline_s=20)).groups:
-                await trio.sleep(0.02)
-        assert group_feature_levels(await it.cluster.status()) == {0: HIGHEST_LEVEL, 1: HIGHEST_LEVEL, 2: HIGHEST_LEVEL}
-        await it.check()
-        assert it.hit == {name for name in FAILPOINTS if name.startswith(UPGRADE)}
+    async def again_and_again(call: Callable[..., Awaitable[object]], *args: object) -> None:
+        while True:
+            with suppress(KvError):
+                await call(*args)
+            await trio.sleep(0.1)
+
+    try:
+        async with clients(cluster) as (kv, ctl, rpc):
+            it = Bench(cluster, kv, ctl, rpc)
+            for point in (f"upgrade.controllers.{at}" for at in ASKED):
+                with monkeypatch.context() as patch:
+                    patch.setenv("SHARDKV_FAILPOINTS", f"{point}=kill")
+                    for name in controllers:
+                        cluster.process(name).start(cluster.folder / f"{name}.toml")
+                await until_controllers_run(2)
+                assert -9 in {cluster.process(name).exit_code() for name in controllers}
+                it.hit.add(point)
+                await cluster.kill_all()
+            for name in cluster.manifest.names():
+                await cluster.start(name)
+            await has_levels(LOWEST_SERVED_LEVEL, LOWEST_SERVED_LEVEL, FIRST_LEVEL)
+            async with open_rpc_client(cluster.manifest.cluster, cluster.manifest.secret) as as_peer:
+                # The group cannot report the ports that it has got for this test.
+                await in_process_controller(as_peer, cluster.manifest).directory.report(2, cluster.addresses(2))
+
+            name = await it.role(0, "leader")
+            for peer in controllers.keys() - {name}:  # the next leader goes on with the change at once
+                await set_and_list_failpoints(rpc, controllers[peer], ["move.upgrade.done=kill"])
+            shard = stored["config"]["shards"].index(2)
+            await it.kill_at(name, "move.upgrade.begin", partial(again_and_again, ctl.move, shard, 1))
+            await until_controllers_run(1)
+            it.hit.add("move.upgrade.done")
+            for peer in cluster.running(0):
+                await set_and_list_failpoints(rpc, controllers[peer], ["move.upgrade.done=off"])
+            for peer in controllers.keys() - cluster.running(0):
+                await cluster.start(peer)
+
+            upgrades = partial(again_and_again, upgrade_cluster_level, ctl, HIGHEST_LEVEL)
+            for point in (f"upgrade.group.{at}" for at in ASKED):
+                await it.strike(await it.role(0, "leader"), point, upgrades)
+            await has_levels(HIGHEST_LEVEL, HIGHEST_LEVEL, HIGHEST_LEVEL)
+            assert (await ctl.query(deadline_s=20)).shards[shard] == 1
+            await use(kv, stored)
+            assert it.hit == {name for name in FAILPOINTS if name.startswith(UPGRADE)}
+        await cluster.down()
+        assert problem_texts_by_place([cluster.folder / name for name in cluster.manifest.names()]) == {}
+    finally:
+        with trio.CancelScope(shield=True):
+            await cluster.kill_all()
 
 
 @pytest.mark.system  # ten seconds

@@ -9,4 +9,5 @@ refresh             bring an old `cluster.toml` up to date
 tokens              wait until the peers know the tokens
 survey              how the cluster is, for `shardkv status`
 health, unfinished  what the answers mean, and what waits for the operator
+old_level           why an old feature level has not risen yet
 """

@@ -25,6 +25,7 @@ from shardkv.peer.status import PROBLEM_GRACE_PERIOD_S, PeerStatus
 from shardkv.places import peer_name
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.remote.health import GroupHealth, Health, MissingConnection, judge_group, unserved_shards
+from shardkv.tools.cluster.remote.old_level import old_level_steps
 from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, display_state, running_peer_rows
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_TIMEOUT_S, ControllerView, fetch_controller_view
@@ -205,7 +206,8 @@ async def _poll_once(cluster: RunningCluster, situation: ClusterSituation, goals
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
     health = replace(health, unresolved=found.unresolved, errors=situation.errors)
-    return replace(health, steps=pending_operator_steps(_with_health_states(situation, health, retired, found.old)))
+    steps = pending_operator_steps(_with_health_states(situation, health, retired, found.old))
+    return replace(health, steps=[*steps, *old_level_steps(health, situation.folder)])
 
 
 def _with_health_states(

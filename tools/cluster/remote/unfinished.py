@@ -157,7 +157,7 @@ def pending_operator_steps(situation: ClusterSituation) -> list[OperatorStep]:
     steps += _restart_steps(situation)
     steps += _lost_log_advice(situation)
     steps += _empty_peer_steps(situation)
-    if (procedure := _next_repair_step(situation) or _upgrade_advice(situation)) is not None:
+    if (procedure := _next_repair_step(situation) or _identity_advice(situation)) is not None:
         steps.append(procedure)
     return steps
 
@@ -226,15 +226,8 @@ def _next_repair_step(situation: ClusterSituation) -> OperatorStep | None:
     return None
 
 
-def _upgrade_advice(situation: ClusterSituation) -> OperatorStep | None:
-    """Advise `shardkv upgrade` if the groups differ in their feature levels, or some have no identity."""
-    gids_by_level: dict[int, list[int]] = {}
-    for gid, level in situation.levels.items():
-        gids_by_level.setdefault(level, []).append(gid)
-    if len(gids_by_level) > 1:
-        levels = ", ".join(f"{_format_groups(gids)} at level {level}" for level, gids in sorted(gids_by_level.items()))
-        text = f"an upgrade was interrupted, or still runs ({levels}). When all peers run, finish it"
-        return OperatorStep("upgrade", text, [command("shardkv upgrade", dir=situation.folder)], is_due=False)
+def _identity_advice(situation: ClusterSituation) -> OperatorStep | None:
+    """Advise `shardkv upgrade` if some groups have no identity. It gives them one, or says why it cannot."""
     if situation.nameless:
         text = (
             f"{_format_groups(situation.nameless)}: no identity yet. If that stays, "

@@ -132,8 +132,8 @@ def controllers_unavailable(lacking: Literal["majority", "configuration"]) -> Fi
 
 
 def old_feature_level(level: int) -> Finding:
-    """Report that the cluster's feature level can be raised."""
-    advice = "When all peers run this release, and you will not go back: `shardkv upgrade --dir DIR`."
+    """Report that the cluster's feature level is still to rise."""
+    advice = "It rises by itself when it runs with this release. If it does not, `shardkv status --dir DIR` says why."
     return Finding(
         "note",
         "level",

@@ -11,7 +11,7 @@ from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
 
 from shardkv.places import parse_peer_name
-from shardkv.raftlog.types import HIGHEST_LEVEL
+from shardkv.raftlog.types import LOWEST_SERVED_LEVEL
 from shardkv.tools.cluster.remote.unfinished import (
     ClusterSituation,
     gid_from_peer_name,
@@ -264,9 +264,6 @@ def _unserved_shards(
 
 
 def _old_feature_level_findings(now: ClusterSituation) -> Iterator[Finding]:
-    """Yield a finding if all groups whose feature level is known are at the same level, and this release offers a
-    higher one."""
-    levels = set(now.levels.values())
-    # Different levels are an upgrade that has not finished, which `pending_operator_steps` reports.
-    if len(levels) == 1 and (level := levels.pop()) < HIGHEST_LEVEL:
+    """Yield a finding if a group has not raised itself to `LOWEST_SERVED_LEVEL` yet."""
+    if (level := min(now.levels.values(), default=LOWEST_SERVED_LEVEL)) < LOWEST_SERVED_LEVEL:
         yield cluster_findings.old_feature_level(level)

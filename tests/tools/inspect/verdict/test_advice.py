@@ -325,11 +325,12 @@ def test_a_killed_restore_is_finished(site: AdviceCluster) -> None:
 
 
 @tries("level")
-def test_a_cluster_of_the_last_release_is_upgraded(site: AdviceCluster, tmp_path: Path) -> None:
+def test_a_cluster_at_an_old_level_rises_when_it_runs(site: AdviceCluster, tmp_path: Path) -> None:
     (unpack("data-d33f166", tmp_path / "stored") / "cluster").rename(site.folder)
+    (found,) = site.findings_of("level")
+    assert "rises by itself" in found.advice
     site.run_cli("up", "--detach")
-    site.verdict(lost={})
-    site.follow_advice("level")
+    site.run_cli("status")
     assert not {"level", "unfinished"} & {one.kind for one in site.verdict(lost={}).findings}
 
 

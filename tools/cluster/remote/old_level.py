@@ -1,0 +1,49 @@
+"""Why a running cluster is still below `LOWEST_SERVED_LEVEL`, to which it raises itself (`shardkv.ctrler.upgrade`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from shardkv.raftlog.types import LOWEST_SERVED_LEVEL
+from shardkv.shell import command
+from shardkv.tools.cluster.remote.health import GroupHealth, Health
+from shardkv.tools.cluster.remote.peer_calls import group_feature_levels, running_peer_rows
+from shardkv.tools.cluster.remote.unfinished import OperatorStep
+
+PREVIOUS_VERSION = "1.3.0"
+"""The release that may run beside this one. Its leaders raise no level unless they are asked to."""
+
+
+def old_level_steps(health: Health, folder: Path | None) -> list[OperatorStep]:
+    """Say what keeps the controllers, or else each group of the configuration, below the level. A step is due unless
+    it only waits for a rolling upgrade to go on."""
+    levels = group_feature_levels(health.rows)
+    members = sorted(health.routing.addresses) if health.routing else []
+    low = [gid for gid in (0, *members) if levels.get(gid, LOWEST_SERVED_LEVEL) < LOWEST_SERVED_LEVEL]
+    # The groups only follow the controllers.
+    return [_step(health, health.groups[gid], levels[gid], folder) for gid in ([0] if 0 in low else low)]
+
+
+def _step(health: Health, group: GroupHealth, level: int, folder: Path | None) -> OperatorStep:
+    def step(why: str, commands: Sequence[str] = (), *, is_due: bool = True) -> OperatorStep:
+        who = f"group {group.gid}" if group.gid else "the cluster"
+        text = f"{who} keeps the unsafe rules of level {level}, and rises to {LOWEST_SERVED_LEVEL} {why}"
+        return OperatorStep("upgrade", text, commands, is_due)
+
+    if group.leader is None:
+        return step(f"when {'it has' if group.gid else 'its controllers have'} a leader")
+    if not group.gid and health.routing is not None and (change := health.routing.next) is not None:
+        return step(
+            f"when change {change.num} has ended or is cancelled. See what that change waits for",
+            [command("shardkv ctrl status", dir=folder)],
+        )
+    if group.leader["version"] == PREVIOUS_VERSION:
+        names = ", ".join(row["name"] for row in running_peer_rows(group.members) if row["version"] == PREVIOUS_VERSION)
+        return step(f"when the peers that still run {PREVIOUS_VERSION} have the new version: {names}", is_due=False)
+    needs = "can reach the controllers" if group.gid else "can write to its disk"
+    return step(
+        f"when its leader {group.leader['name']} runs a version after {PREVIOUS_VERSION} and {needs}. "
+        "Look at that peer's log, or raise the level by hand",
+        [command("shardkv upgrade", dir=folder)],
+    )
