@@ -82,5 +82,5 @@ def test_a_few_percent_are_told_from_noise_and_a_doubt_does_not_pass():
 
 
 def test_the_default_is_the_last_release():
-    page = " ".join((ROOT / "docs/reference/older-versions.md").read_text().split())
+    page = " ".join((ROOT / "docs/operating/upgrading.md").read_text().split())
     assert re.search(r"The releases so far.*?`(\w+)` \([\d.]+\)\. ", page)[1] == LAST_RELEASE
