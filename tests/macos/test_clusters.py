@@ -22,7 +22,7 @@ import os, trio
 async def test_it(shardkv_both):
     async with shardkv_both({SMALL}) as cluster:
         cluster.pause("server-1-0")
-        while not cluster.process("server-1-0").is_paused():
+        while not cluster._local.process("server-1-0").is_paused():
             await trio.sleep(0.01)
         if os.fork() == 0:  # it keeps the watchdog's socket open
             os.read(0, 1)
