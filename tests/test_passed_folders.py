@@ -54,7 +54,8 @@ def test_passes(tmp_path):
 
 
 @pytest.mark.medium
-def test_only_the_files_of_passed_tests_are_deleted(tmp_path):
+def test_only_the_files_of_passed_tests_are_deleted(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)  # or `made_once` would look outside the base
     for name, text in {"conftest": CONFTEST, "test_a": PASSING, "test_b": FAILING}.items():
         (tmp_path / f"{name}.py").write_text(text)
     options = ["-p", "tests.support.passed_folders", *WITHOUT_HYPOTHESIS, "--basetemp", tmp_path / "base"]

@@ -107,10 +107,8 @@ def test_clocks_that_are_set_while_a_group_is_down(peers: tuple[int, ...], step_
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("level", "left_s"), [(HIGHEST_LEVEL, 98), (FIRST_LEVEL, 94)])
-def test_peers_that_were_away_while_the_time_ran_slower_do_not_outvote_the_leader(level: int, left_s: float) -> None:
-    """At the first level they may not say that they are behind: version 0.1.0 could not read it."""
-
+@pytest.mark.parametrize("level", [HIGHEST_LEVEL, FIRST_LEVEL])
+def test_peers_that_were_away_while_the_time_ran_slower_do_not_outvote_the_leader(level: int) -> None:
     async def body(world: SimWorld) -> None:
         cluster = await one_group(world, replicas=5, level=level)
         kv, group = cluster.client(), cluster.group(1)
@@ -123,7 +121,7 @@ def test_peers_that_were_away_while_the_time_ran_slower_do_not_outvote_the_leade
         await trio.sleep(44)
         await kv.put("k", b"v", ttl=100)
         await restart(group, 1, leader, *away)
-        assert await kv.ttl("k") == pytest.approx(left_s, abs=1)
+        assert await kv.ttl("k") == pytest.approx(98, abs=1)
 
     simulate(body)
 
