@@ -6,8 +6,6 @@ before them would refuse the rest of a stored move, whose shard would then stay 
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import trio
 
 from shardkv.errors import Refused, Unavailable
@@ -24,12 +22,19 @@ LEVEL_POLL_S = 0.5
 
 async def follow_cluster_level(replica: Replica) -> bool:
     """Return when this peer's group has the level, and say whether this peer has raised it."""
+    last_logged = ""
     while replica.level.committed() < LOWEST_SERVED_LEVEL:
-        if replica.node.is_leader():
-            with suppress(Refused, Unavailable, NotRaised):  # `shardkv status` reports a group that stays behind
-                info = await replica.to_controllers.call(Method.PEER_INFO, [], deadline_s=PEER_REPLY_TIMEOUT_S)
-                if level_in(info) >= LOWEST_SERVED_LEVEL:
-                    await replica.level.raise_to(LOWEST_SERVED_LEVEL)
-                    return True
+        try:
+            if replica.node.is_leader() and await _cluster_level(replica) >= LOWEST_SERVED_LEVEL:
+                await replica.level.raise_to(LOWEST_SERVED_LEVEL)
+                return True
+        except (Refused, Unavailable, NotRaised) as error:
+            if str(error) != last_logged:
+                last_logged = str(error)
+                replica.trouble(f"the group's level has not risen yet: {error}")
         await trio.sleep(LEVEL_POLL_S)
     return False
+
+
+async def _cluster_level(replica: Replica) -> int:
+    return level_in(await replica.to_controllers.call(Method.PEER_INFO, [], deadline_s=PEER_REPLY_TIMEOUT_S))

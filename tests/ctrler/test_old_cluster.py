@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import fetch_overview
+from shardkv.ctrler.directory import GroupDirectory
+from shardkv.ctrler.groups import NoIdentity
 from shardkv.ctrler.leader_loop import IDLE_POLL_S
 from shardkv.errors import Maybe
 from shardkv.raftlog.levels import GroupLevelControl, NotRaised
@@ -76,7 +78,19 @@ def test_all_groups_follow_the_controllers_also_one_that_was_down(level):
     play(main)
 
 
-def test_the_groups_get_their_identities_without_waiting_for_the_controllers_next_look():
+@pytest.mark.parametrize("slow_refusals", [False, True])
+def test_the_groups_get_their_identities_without_waiting_for_the_controllers_next_look(slow_refusals, monkeypatch):
+    identify = GroupDirectory.identify
+
+    async def slowly(*args):
+        try:
+            return await identify(*args)
+        except NoIdentity:
+            await trio.sleep(IDLE_POLL_S / 10 * slow_refusals)  # the groups rise and report meanwhile
+            raise
+
+    monkeypatch.setattr(GroupDirectory, "identify", slowly)
+
     async def main(world):
         old = await OldCluster(world, 5).fill()
         old.restart_controllers_with_this_version()

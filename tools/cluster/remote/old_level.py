@@ -41,9 +41,10 @@ def _step(health: Health, group: GroupHealth, level: int, folder: Path | None) -
     if group.leader["version"] == PREVIOUS_VERSION:
         names = ", ".join(row["name"] for row in running_peer_rows(group.members) if row["version"] == PREVIOUS_VERSION)
         return step(f"when the peers that still run {PREVIOUS_VERSION} have the new version: {names}", is_due=False)
-    needs = "can reach the controllers" if group.gid else "can write to its disk"
+    why = f"when its leader {group.leader['name']} runs a version after {PREVIOUS_VERSION} and"
+    if not group.gid:  # `upgrade` would only wait for the same raise
+        return step(f"{why} can commit an entry. Look at that peer's log")
     return step(
-        f"when its leader {group.leader['name']} runs a version after {PREVIOUS_VERSION} and {needs}. "
-        "Look at that peer's log, or raise the level by hand",
+        f"{why} can reach the controllers. Look at that peer's log, or let the controllers raise the group",
         [command("shardkv upgrade", dir=folder)],
     )
