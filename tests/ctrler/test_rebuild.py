@@ -275,11 +275,11 @@ def test_a_group_that_joins_empty_controllers_while_it_is_down_gets_no_empty_sha
     with_keys(body)
 
 
-def test_a_rebuild_below_level_4_names_the_upgrade():
+def test_a_rebuild_below_level_4_is_refused():
     async def body(world):
         cluster = SimCluster(world, controllers=1, service=True, level=3)
         cluster.store.start()
-        with pytest.raises(Refused, match="shardkv upgrade"):
+        with pytest.raises(Refused, match="`shardkv status` says why it has not risen"):
             await api.rebuild(cluster.controller_client(), {}, [1])
 
     simulate(body)

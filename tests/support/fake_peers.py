@@ -35,7 +35,7 @@ class FakePeers:
 
     requests_sent = 0
     refusing = ()
-    due, repairs, retired = "", (), ()
+    due, repairs, retired, nameless = "", (), (), ()
 
     def __init__(self, groups, old=False):
         self.said, self.took_s, self.meanwhile = {}, 0.0, lambda now: None
@@ -95,7 +95,7 @@ class FakePeers:
             return [0, *GroupMembers(said["peer"], said["commit"], members, addresses, frozenset()).encode()]
         return {
             QUERY_METHOD: [0, *encode_routing(self.routing)],
-            ControllerMethod.OVERVIEW: [0, self.due, "", [], []],
+            ControllerMethod.OVERVIEW: [0, self.due, "", [], list(self.nameless)],
             ControllerMethod.REPAIRS: [0, list(self.repairs), list(self.retired)],
             ControllerMethod.STATUS: [
                 0,

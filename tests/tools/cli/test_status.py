@@ -450,19 +450,22 @@ def at_levels(levels, previous=()):
 @pytest.mark.parametrize(
     ("levels", "previous", "code", "words"),
     [
-        ((5, 5, 5), [(0, 0), (0, 2)], 0, "still run 1.3.0 have the new version: server-0-0, server-0-2"),
+        ((5, 5, 5), [(0, 0), (0, 2)], 0, "leads. These still run 1.3.0: server-0-0, server-0-2"),
         (
             (5, 5, 5),
             [(0, 2), (1, 0)],
             1,
             "the cluster keeps the unsafe rules of level 5, and rises to 8 when its leader",
         ),
-        ((8, 7, 8), [(1, 0)], 0, "group 1 keeps the unsafe rules of level 7, and rises to 8 when the peers that still"),
+        ((8, 7, 8), [(1, 0)], 0, "group 1 keeps the unsafe rules of level 7, and rises to 8 as soon as a peer with"),
         ((8, 1, 8), [(0, 0)], 1, "its leader server-1-0 runs a version after 1.3.0 and can reach the controllers"),
     ],
 )
 def test_an_old_level_fails_unless_it_only_waits_for_the_previous_release(status, levels, previous, code, words):
-    told = status(at_levels(levels, previous))
+    peers = at_levels(levels, previous)
+    peers.nameless = [1]
+    told = status(peers)
+    assert "identity" not in told.text
     assert (told.code, told.rows[0, 0]["unfinished"]) == (code, ["upgrade"] * code)
     assert words in told.text and f"level: {levels[0]}" in told.text and told.text.count("unsafe rules") == 1
 
@@ -474,6 +477,15 @@ def test_an_old_level_is_blamed_on_the_change_that_runs(status, previous):
     told = status(peers)
     assert told.code == 1 and "when change 2 has ended or is cancelled" in told.text
     assert "$ shardkv ctrl status" in told.text
+
+
+@pytest.mark.parametrize("level", [3, 4])
+def test_a_change_is_to_be_cancelled_first_at_a_level_without_recoveries(status, level):
+    peers = at_levels((level,) * 3)
+    peers.routing = Routing(config(1, 1, 1), config(2, 1, 1), peers.routing.addresses)
+    del peers.said[1, 0], peers.said[1, 1]
+    before, recover, _ = status(peers).text.partition("$ shardkv recover 1")
+    assert recover and ("shardkv ctrl cancel" in before) == (level == 3)
 
 
 def test_an_old_level_is_blamed_on_a_missing_leader(status):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from shardkv.raftlog import features
 from shardkv.raftlog.types import LOWEST_SERVED_LEVEL
 from shardkv.shell import command
 from shardkv.tools.cluster.remote.health import GroupHealth, Health
@@ -34,13 +35,16 @@ def _step(health: Health, group: GroupHealth, level: int, folder: Path | None) -
     if group.leader is None:
         return step(f"when {'it has' if group.gid else 'its controllers have'} a leader")
     if not group.gid and health.routing is not None and (change := health.routing.next) is not None:
-        return step(
-            f"when change {change.num} has ended or is cancelled. See what that change waits for",
-            [command("shardkv ctrl status", dir=folder)],
-        )
+        why = f"when change {change.num} has ended or is cancelled. "
+        if level < features.CONTROLLER_REBUILDS:  # from that level on, a recovery ends the change by itself
+            cancel = command("shardkv ctrl cancel", dir=folder)
+            why += f"If it needs a group that is lost for good, run `{cancel}` before you recover that group. "
+        return step(f"{why}See what the change waits for", [command("shardkv ctrl status", dir=folder)])
     if group.leader["version"] == PREVIOUS_VERSION:
         names = ", ".join(row["name"] for row in running_peer_rows(group.members) if row["version"] == PREVIOUS_VERSION)
-        return step(f"when the peers that still run {PREVIOUS_VERSION} have the new version: {names}", is_due=False)
+        return step(
+            f"as soon as a peer with the new version leads. These still run {PREVIOUS_VERSION}: {names}", is_due=False
+        )
     why = f"when its leader {group.leader['name']} runs a version after {PREVIOUS_VERSION} and"
     if not group.gid:  # `upgrade` would only wait for the same raise
         return step(f"{why} can commit an entry. Look at that peer's log")

@@ -206,8 +206,11 @@ async def _poll_once(cluster: RunningCluster, situation: ClusterSituation, goals
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
     health = replace(health, unresolved=found.unresolved, errors=situation.errors)
+    if level_steps := old_level_steps(health, situation.folder):
+        situation = replace(situation, nameless=())  # a group gets its identity only after it has risen
     steps = pending_operator_steps(_with_health_states(situation, health, retired, found.old))
-    return replace(health, steps=[*steps, *old_level_steps(health, situation.folder)])
+    # The level goes first, because a recovery may need it.
+    return replace(health, steps=[*level_steps, *steps])
 
 
 def _with_health_states(

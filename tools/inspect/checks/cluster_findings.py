@@ -138,7 +138,7 @@ def old_feature_level(level: int) -> Finding:
         "note",
         "level",
         WHOLE_CLUSTER_PLACE,
-        f"it is at level {level}, and this release offers {HIGHEST_LEVEL}",
+        f"a group is still at level {level}, and this release offers {HIGHEST_LEVEL}",
         advice=advice,
     )
 
