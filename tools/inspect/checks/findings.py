@@ -34,7 +34,7 @@ class Finding:
     `severity` is `fault` if something is lost or wrong, `unchecked` if something could not be seen, and `note` for what
     is normal after crashes. `kind` is a word for programs, such as `rolled-back`. `place` is a directory, an address,
     `group N` or `all together`. `suspects` are the names of the directories that may be at fault. The other fields are
-    text for people: what was found, the evidence for it, its likely cause, and what to do.
+    for people: `text` says what was found, `evidence` how, `cause` what probably led to it, and `advice` what to do.
     """
 
     severity: Severity
