@@ -1,5 +1,5 @@
-"""The public surface: `surface.txt` lists it (`lines`), and the other modules find out what the installed package
-offers.
+"""The public surface: what the package offers and the user manual shows (`manual`).
 
-`python -m tests.surface` compares the two, and `--add` adds what is new.
+`surface.txt` lists it (`lines`), and `names` and `runs` find it out. `python -m tests.surface` compares the two.
+`released` compares the list with that of the previous release.
 """

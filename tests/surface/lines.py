@@ -5,14 +5,14 @@ A line is a thing, and behind a colon what is promised of it:
     python shardkv.Client.put(version): position=3; keyword; optional; default=None
 
 It is true if the thing is there and has all these facts. It may have more, and a range may be wider. So nothing that
-is added makes an old line false, and a line is never changed: new facts of an old thing get a line of their own.
+is added makes an old line false, and new facts of an old thing get a line of their own.
 """
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 FILE = Path(__file__).with_name("surface.txt")
@@ -51,7 +51,7 @@ def broken(listed: Surface, found: Surface) -> Iterator[str]:
     """What breaks a program that was written against the list, one line each."""
     for thing, facts in listed.items():
         if thing not in found:
-            yield f"{thing}: is gone"
+            yield f"{thing}: is gone from the code or from the manual"
         elif lost := [fact for fact in facts if not _follows(fact, found[thing])]:
             yield f"{thing}: had {'; '.join(lost)}, and now has {'; '.join(found[thing]) or 'nothing'}"
     for thing, facts in found.items():
@@ -68,8 +68,8 @@ def unlisted(listed: Surface, found: Surface) -> Iterator[str]:
             yield line_of(thing, new)
 
 
-def add(file: Path, lines: Iterable[str]) -> None:
-    """Add lines to the file. It keeps all that it has."""
-    old = file.read_text(encoding="utf-8").splitlines()
+def rewrite(file: Path, lines: Iterable[str], without: Collection[str] = ()) -> None:
+    """Remove the lines of the things in `without` from the file, and add `lines`."""
+    old = [line for line in file.read_text(encoding="utf-8").splitlines() if line.partition(": ")[0] not in without]
     head = [line for line in old if line.startswith("#")]
     file.write_text("\n".join([*head, *sorted({*old, *lines} - {*head, ""}), ""]), encoding="utf-8")

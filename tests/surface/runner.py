@@ -11,7 +11,7 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from itertools import count
 from pathlib import Path
@@ -20,7 +20,8 @@ from typing import Any
 
 from shardkv.tools.cli.main import main
 from tests.support.forks import SCRIPT
-from tests.surface.names import commands
+from tests.surface.manual import Manual
+from tests.surface.names import commands, help_texts
 
 LIMIT_S = 200.0
 PRELOADED = ("rich.console", "rich.table", "shardkv.ctrler.process", "shardkv.testing", "shardkv.tools.inspect.verbs")
@@ -143,6 +144,19 @@ class Runner:
         name += " --count" * ("--count" in process.words and name == "inspect log")
         self.lines += [f"json {path}" for found in objects for path in key_paths(found, f"{name} ")]
         return objects
+
+
+def without_unnamed_keys(lines: Iterable[str], manual: Manual) -> Iterator[str]:
+    """Leave out the JSON keys that are not named, and all below them. The code in the manual can name a key, and so
+    can the help of any command, because one help may refer to another."""
+    named = manual.words | set(re.findall(r"\w+", " ".join(help_texts().values())))
+    endings = tuple(word for word in named if re.fullmatch(r"_[a-z_]+", word))  # "of log and state, _used_bytes"
+    for line in lines:
+        # performance.md refers to surface.txt for the keys of `bench`.
+        is_key = line.startswith("json ") and not line.startswith("json bench ")
+        keys = re.findall(r"\w+", line.rpartition(" ")[2]) if is_key else []
+        if all(key in named or key.endswith(endings) for key in keys):
+            yield line
 
 
 def key_paths(value: Any, path: str) -> Iterator[str]:

@@ -33,7 +33,8 @@ from shardkv.tools.cluster.files.settings import read_manifest, read_settings
 from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, toml_text
 from shardkv.tools.cluster.processes import free_ports
 from tests.surface.lines import line_of
-from tests.surface.names import ROOT, commands
+from tests.surface.manual import ROOT, Manual
+from tests.surface.names import commands, help_texts
 from tests.surface.runner import Process, Runner
 
 NOT_TEXT = "\udcff"
@@ -149,9 +150,8 @@ def _variables(run: Runner) -> None:
     }
     run.lines += [f"variable {name}: has an effect" for name in works if works[name]]
     run.lines += ["text token add: only the token"] * works["SHARDKV_TOKEN"]
-    pages = [page.read_text(encoding="utf-8") for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"))]
-    helps = [f"{one.help} {[getattr(part, 'help', '') for part in one.params]}" for _, one in commands()]
-    run.lines += [f"variable {name}" for name in re.findall(r"\bSHARDKV_[A-Z_]+", " ".join(pages + helps))]
+    shown = " ".join([Manual().text, *help_texts().values()])
+    run.lines += [f"variable {name}" for name in re.findall(r"\bSHARDKV_[A-Z_]+", shown)]
     run("token list --json")
     run("token remove reader --json")
 
