@@ -18,9 +18,10 @@ def promised(today: Surface) -> Surface:
     A class that `today` lists without a module gets that name here too.
     """
     never_shown = parsed(NEVER_SHOWN.read_text(encoding="utf-8").splitlines())
+    packages = tuple(line for line in never_shown if line.endswith("."))
     found: Surface = {}
     for thing, facts in parsed(released_files()["tests/surface/surface.txt"].splitlines()).items():
-        if thing not in never_shown:
+        if thing not in never_shown and not thing.startswith(packages):
             without_module = re.sub(r"^python [a-z_.]+\.(?=[A-Z])", "python ", thing)
             found[without_module if without_module in today else thing] = facts
     return found
