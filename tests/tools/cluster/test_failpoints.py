@@ -210,6 +210,13 @@ async def test_killed_at_every_place_in_every_role(tmp_path: Path, monkeypatch: 
         assert it.hit == known, f"never killed at {sorted(known - it.hit)}"
 
 
+async def again_and_again(call: Callable[..., Awaitable[object]], *args: object) -> None:
+    while True:
+        with suppress(KvError):
+            await call(*args)
+        await trio.sleep(0.1)
+
+
 @pytest.mark.system
 async def test_a_controller_killed_at_every_place_of_an_upgrade(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -233,12 +240,6 @@ async def test_a_controller_killed_at_every_place_of_an_upgrade(
         with trio.fail_after(30):
             while len(cluster.running(0)) > count:
                 await trio.sleep(0.02)
-
-    async def again_and_again(call: Callable[..., Awaitable[object]], *args: object) -> None:
-        while True:
-            with suppress(KvError):
-                await call(*args)
-            await trio.sleep(0.1)
 
     try:
         async with clients(cluster) as (kv, ctl, rpc):
