@@ -119,7 +119,9 @@ def test_a_wrong_lock_step_or_check_is_named(tmp_path):
                 call()
         assert kv.get("k", None) is None
         with kv.lock("job", 30) as lock:
-            assert kv.put("k", b"v", lock=SimpleNamespace(held=lock.held)), "a program's own wrapper of a lock"
+            with pytest.raises(TypeError, match=r"kv\.lock"):
+                kv.put("k", b"v", lock=SimpleNamespace(held=lock.held))
+            assert kv.put("k", b"v", version=0, lock=lock)
 
 
 @pytest.mark.medium
