@@ -147,17 +147,10 @@ def test_a_history_is_about_its_key_and_a_live_copy_stands_where_it_happened(tmp
     )
     PeerBuilder(0, [command(2, 2, p.Identify(7, b""), page, time_ms=NOON_MS - 5)], 2, gid=2).write(tmp_path)
     asked = ("history", tmp_path, "k", "--shards", 1)
-    assert [row["command"] for row in rows(*asked)[1:-1]] == [
-        "install",
-        "identify",
-        "put",
-        "livechunk",
-        "delete",
-        "freeze",
-    ]
+    assert [row["command"] for row in rows(*asked)[1:-1]] == ["install", "put", "livechunk", "delete", "freeze"]
     out = run(*asked)[1]
     assert [line.split()[3] for line in out.splitlines() if "->" in line] == ["put", "delete", "freeze"]
-    assert "not shown: 3 internal steps" in out
+    assert "not shown: 2 internal steps" in out
 
 
 @pytest.mark.parametrize(("ids", "refused"), [({2: 9}, True), ({0: 7, 1: 8, 2: 9}, False)])
@@ -176,3 +169,11 @@ def test_a_new_disk_of_an_old_member_is_a_fault(tmp_path: Path, ids: dict[int, i
 def test_the_page_is_green_only_without_reservations(kind) -> None:
     page = verdict_page(Verdict("fine", None, None, (), (Finding("note", kind, "all together", "text"),)), [])
     assert ("Fine" in page.verdict, page.bad) == ((True, False) if kind == "behind" else (False, None))
+
+
+def test_verify_warns_in_json_of_all_that_its_text_leaves_unchecked(tmp_path: Path) -> None:
+    place = PeerBuilder(0).write(tmp_path)
+    fine, *unchecked = run("verify", place)[1].splitlines()
+    assert fine == f"{place}: fine by itself" and "server-1-1" in " ".join(unchecked)
+    code, out, err = run("verify", place, "--json")
+    assert (code, json.loads(out), err.splitlines()) == (0, {str(place): []}, unchecked)

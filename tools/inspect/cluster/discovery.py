@@ -130,10 +130,10 @@ class _ScopeBuilder:
             peers = [peer for machine in machines for peer in _peers_in(machine)]
         self.folders += folders
 
+        lost_before = len(self.lost)
         present = self._filter_old_and_lost(peers, folders)
-        # A cluster with only lost disks is reported as that, and not as a wrong path. The lost disks of an earlier path
-        # count too; changing that would give released calls a new error.
-        if present or self.lost:
+        # A cluster with only lost disks is reported as that, and not as a wrong path.
+        if present or len(self.lost) > lost_before:
             self.places |= dict.fromkeys(present)
         else:  # the command will complain about it
             self.places[path] = None

@@ -43,12 +43,11 @@ class MassWrite:
     def text(self) -> str:
         """Its description for the user."""
         doubt = "" if self.whole else " (it may have begun earlier: not all entries before it are at hand)"
-        # Scripts search for the first words, so they stay, although a load may write the same few keys many times.
-        repeats = ", counting a key each time that it is written" if self.kind == "load" else ""
+        unit = "writes" if self.kind == "load" else "keys"  # a load may write the same few keys many times
         return (
-            f"a mass {self.kind} of {self.keys:,} keys in {format_noun_with_numbers('group', self.groups)} by "
+            f"a mass {self.kind} of {self.keys:,} {unit} in {format_noun_with_numbers('group', self.groups)} by "
             f"client {self.client}, "
-            f"from {format_iso_time(self.first_ms)} to {format_iso_time(self.last_ms)}{doubt}{repeats}"
+            f"from {format_iso_time(self.first_ms)} to {format_iso_time(self.last_ms)}{doubt}"
         )
 
 

@@ -55,3 +55,10 @@ def test_a_peer_that_has_lost_files_is_found(tmp_path, remains):
 def test_a_folder_that_the_user_names_is_read_whatever_it_looks_like(tmp_path):
     create(tmp_path, "var/log/syslog")
     assert discover_peers([tmp_path / "var"]).places == (tmp_path / "var",)
+
+
+@pytest.mark.parametrize("names", [("lost", "no-peers"), ("no-peers", "lost")], ids=" ".join)
+def test_a_path_without_peers_is_read_as_a_wrong_path_also_beside_one_with_a_lost_disk(tmp_path, names):
+    create(tmp_path, "lost/server-1-0/", "no-peers/cluster.toml")
+    scope = discover_peers([tmp_path / name for name in names])
+    assert (scope.places, scope.lost) == ((tmp_path / "no-peers",), (tmp_path / "lost/server-1-0",))

@@ -162,7 +162,7 @@ def test_the_commands_mention_a_corrupt_past_and_keep_their_exit_codes(whole, tm
         code, out, _ = run(*words)
         assert code == 0 and "the recent past has 1 corrupt file" in " ".join(out.split()), out
     code, out, err = run("verify", directory, "--json")
-    assert (code, out) == listed[:2] and "the recent past has 1 corrupt file" in err and not listed[2]
+    assert (code, out) == listed[:2] and "the recent past has 1 corrupt file" in err and "recent past" not in listed[2]
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shlex
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -128,14 +127,15 @@ def test_a_pause_ends_a_load_unless_it_waited_for_a_leader(busy) -> None:
 
 
 @pytest.mark.slow
-def test_the_recipe_of_version_0_8_still_finds_the_accident_among_the_batches_of_an_application(busy) -> None:
-    choice = "grep -A1 'mass delete of 2 keys' | grep '^shardkv'"
+def test_the_command_for_an_accident_is_found_among_the_batches_of_an_application(busy) -> None:
     with read_in_process():
-        history = run("history", busy, KEYS[1])[1]
-        chosen = subprocess.run(["sh", "-c", choice], input=history, capture_output=True, text=True, check=True).stdout
+        history = run("history", busy, KEYS[1])[1].splitlines()
+        (at,) = (number for number, line in enumerate(history) if "part of a mass delete of 2 keys" in line)
+        intro, chosen = history[at + 1 : at + 3]
+        assert intro.startswith("    To revert everybody's later writes too")
         scan, saving = chosen.split(" > ")
         code, out, said = run(*shlex.split(scan)[2:])
-    assert saving == "before.part && mv before.part before.jsonl\n"
+    assert saving == "before.part && mv before.part before.jsonl"
     assert {row["key"]: row["value"] for row in map(json.loads, out.splitlines())} == dict.fromkeys(KEYS[:10], "good")
     assert code == 0 and "middle" not in said
 

@@ -217,7 +217,7 @@ def test_overwrites_of_the_same_keys_are_not_counted_as_keys(tmp_path) -> None:
 
     shown = text(run_write_scenario(tmp_path, story), USERS[0])
     assert "load: overwrote 24 values, created 8 keys" in shown
-    assert ", counting a key each time that it is written" in shown
+    assert "-- The key was part of a mass load of 32 writes in " in shown
 
 
 def test_a_key_names_every_run_of_an_accident_and_none_from_long_before(tmp_path) -> None:
