@@ -425,8 +425,7 @@ class SharedRpcClient(TcpRpcClient):
         self.shared_connections[shared.peer] = (*self.shared_connections.get(shared.peer, ()), shared)
         try:
             async with trio.open_nursery() as nursery:
-                if connection.has_keepalives:
-                    nursery.start_soon(connection.close_if_silent)
+                nursery.start_soon(connection.close_if_silent)
                 nursery.start_soon(shared.keep_reading)
                 await shared.keep_sending()
         finally:

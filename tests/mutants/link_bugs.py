@@ -21,8 +21,8 @@ LINKS = (
         (
             Edit(
                 "shardkv.raftlog.net.tcp_transport",
-                "silence.wait() if welcome.signs else",
-                "silence.wait() if False else",
+                "await silence.wait()",
+                "await trio.sleep_forever()",
             ),
         ),
     ),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any
@@ -13,7 +12,7 @@ import pytest
 import trio
 
 from shardkv.raftlog.messages import Envelope, Heartbeat
-from shardkv.raftlog.net import server_handshake, tcp_link
+from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.frames import (
@@ -149,27 +148,3 @@ async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: Wo
         ):
             await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
         assert failed.value.sent
-
-
-async def test_a_long_request_has_more_time_at_a_server_without_signs(
-    world: World, server: TcpServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server_handshake, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
-    await trio.sleep(1)
-    async with TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
-        began = world.now()
-        with pytest.raises(CallFailed, match="no answer"):
-            await rpc.call("server:7000", 1, [bytes(1 << 20)], gid=GID, timeout_s=1)
-        assert world.now() - began == pytest.approx(1.5, abs=0.1)
-
-
-@pytest.mark.medium
-async def test_a_server_that_has_promised_no_signs_may_be_silent(
-    server: TcpServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(server_handshake, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
-    told: list[Any] = []
-    async with sending(told), TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
-        with pytest.raises(CallFailed, match="no answer"):
-            await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
-    assert told == [[], []]
