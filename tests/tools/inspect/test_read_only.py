@@ -153,7 +153,7 @@ def test_a_peer_that_has_waited_does_not_keep_the_lock_of_a_directory_that_was_r
 
 
 def test_a_reader_keeps_off_the_lock_that_a_starting_peer_takes_next(peer, monkeypatch):
-    """A peer of 0.2.0 does not wait for a lock, and `follow` opens the peer as soon as it has that of log/."""
+    """`follow` opens the peer as soon as it has the lock of log/, and must not delay its start."""
     locked, flock = set(), fcntl.flock
     owner = files.take_ownership(peer / "log")
     monkeypatch.setattr(fcntl, "flock", lambda file, how: (locked.add(os.fstat(file).st_ino), flock(file, how)))

@@ -105,11 +105,10 @@ class GroupHistory:
 
     @classmethod
     def of(cls, gid: int, disks: Sequence[InspectedDisk]) -> GroupHistory:
-        """Build a history from inspected `disks`, named by their labels. A peer older than 0.5.0 may report only the
-        digests of its committed entries."""
+        """Build a history from inspected `disks`, named by their labels."""
         found = cls("", gid, {disk.label: disk.place for disk in disks}, {})
         for disk in disks:
-            commit = 0 if disk.problems else disk.digests.last
+            commit = 0
             if disk.facts and (shape := disk.facts.shape):
                 found.shapes[disk.label], commit = shape, shape.commit
             found.read[disk.label] = commit, disk.digests

@@ -13,7 +13,6 @@ from typing import Any
 
 Row = dict[str, Any]
 """One JSON object in the result of a query, as `--json` prints it."""
-DAY_MS = 86_400_000
 BROWSER_VALUE_MAX_BYTES = 1000
 """The number of bytes of a value that the log browser shows."""
 CLIENT_ID_HEX_DIGITS = 16

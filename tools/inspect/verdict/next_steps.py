@@ -219,9 +219,8 @@ def _is_membership_fully_known(group: ReplicaGroup) -> bool:
     # A log that was cut may name much older members, so a lone voter is not believed.
     if newest is None or group.size <= 1:
         return False
-    # Even a learner may know of a promotion that the others lack. A peer of an older release does not report
-    # `last_learners`.
-    learners = {peer for peer, _ in newest.facts.last_learners or ()}
+    # Even a learner may know of a promotion that the others lack.
+    learners = {peer for peer, _ in newest.facts.last_learners}
     # `voter_sets` are the voters before and after an open change of members.
     return learners.union(*group.voter_sets) <= {log.shape.peer for log in group.logs}
 

@@ -90,15 +90,6 @@ def test_an_undecided_write_does_not_make_the_change_before_it_undecided(tmp_pat
     assert [one.kind for one in notes_of(places, False) if "entry 11" not in one.text] == ["learner"] * comes
 
 
-def test_the_answer_of_an_older_peer_does_not_turn_an_addition_into_a_removal(tmp_path: Path) -> None:
-    log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
-    disks = read_disk_facts(
-        write_peers(tmp_path, PeerBuilder(0, and_a_write(log), 9), PeerBuilder(1, log, 10), PeerBuilder(2, log, 10))
-    )
-    disks[0].facts = replace(disks[0].facts, last_learners=None, members_at=None)
-    assert [one.kind for one in replica_notes(ReplicaGroup(1, disks)) if "server-1-3" in one.text] == ["learner"]
-
-
 @pytest.mark.parametrize("killed_before", [False, True])
 def test_a_peer_that_has_ended_itself_has_not_crashed(tmp_path: Path, killed_before: bool) -> None:
     write_peers(

@@ -27,7 +27,7 @@ from tests.support.processes import children
 pytestmark = pytest.mark.process
 
 OF_ONE = [["info", "--json"], ["log", "--json"], ["replay", "--to-index", "applied", "--key", "key-2"]]
-OF_ALL = [["verify"], ["timeline", "--json"]]
+OF_ALL = [["verify"], ["timeline", "--json"], ["log", "--json"]]
 """The others (get, scan, sessions, history, diff, config-history, shiviz) ask the same reader in the same way."""
 
 

@@ -14,7 +14,7 @@ from shardkv.tools.inspect.checks.shard_check import committed_config
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.incidents.collect import collect_incidents
-from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED, ShardFacts
+from shardkv.tools.inspect.messages.disk_facts import ShardFacts
 from shardkv.wire.protocol import Put
 from tests.support.disks import put_current_config
 from tests.tools.inspect.helpers import read_in_process
@@ -61,6 +61,7 @@ def outages(folder, journals, changes, shards=None):
     return [one for one in incidents if one.kind == "outage" and one.groups == (1,)]
 
 
+MANY_CHANGES = 260
 OWNS, LEAVES = (1, 0, 0), (2, 8, 9)
 CASES = {
     "it owns the shard": (RESTARTED, [OWNS], ("was down for at least 20.0 s", 10_000)),
@@ -68,12 +69,12 @@ CASES = {
     "it has left and joins again": (RESTARTED, [OWNS, LEAVES, (1, 30, 31)], None),
     "it joined again many changes ago": (
         RESTARTED,
-        [OWNS, LEAVES, (1, 30, 31), *[(1, 40, 41)] * (MAX_CONFIGS_COMPARED + 1)],
+        [OWNS, LEAVES, (1, 30, 31), *[(1, 40, 41)] * MANY_CHANGES],
         None,
     ),
     "it left many changes ago, after the outage": (
         RESTARTED,
-        [OWNS, *[(2, 40, 41)] * (MAX_CONFIGS_COMPARED + 2)],
+        [OWNS, *[(2, 40, 41)] * MANY_CHANGES],
         ("was down for at least 20.0 s", 10_000),
     ),
     "it crashes while it has no shard": (CRASHED, [OWNS, (2, 0, 1), (1, 30, 31)], None),

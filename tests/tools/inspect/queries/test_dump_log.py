@@ -137,6 +137,7 @@ def test_the_forms_tell_the_same(peer: Path) -> None:
     diag = run(peer, "--format", "diag").splitlines()
     assert [int(line.split(", ")[1]) for line in diag] == [row["index"] for row in everything]
     assert json.loads(run(peer, "--format", "json", "--kind", "noop", "--term", "9")) == []
+    assert (rows(peer, "--to", "9", "--last", "2"), rows(peer, "--last", "0")) == (everything[7:9], [])
     assert (
         len(rows(peer, "--limit", "7", "--from", "3"))
         == 7

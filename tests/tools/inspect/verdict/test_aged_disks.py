@@ -13,7 +13,6 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, Change, config_key, pack_change, pack_past_config
 from shardkv.raftlog.storage import MAX_JOURNAL_LINES
-from shardkv.tools.inspect.messages.disk_facts import MAX_CONFIGS_COMPARED
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.wire.protocol import Freeze, Install, Put
 from shardkv.wire.shard_copy import new_empty_shard_summary
@@ -88,7 +87,7 @@ def test_a_group_from_before_a_move_is_found_however_many_changes_have_followed(
 ) -> None:
     """Change 2 moves the only shard from group 1 to group 2. No later change moves anything."""
     puts = []
-    for num in range(1, MAX_CONFIGS_COMPARED + 10):
+    for num in range(1, 266):
         config = ShardConfig(num, (min(num, 2),), {gid: (f"server-{gid}-0",) for gid in (1, 2)})
         puts.append(Put(config_key(num).encode(), pack_past_config(PastConfig(config, b"", NOON_MS, NOON_MS)), 0))
     steps = {
