@@ -34,9 +34,9 @@ the replies. `num` is the number of a configuration, and `gid` of a group.
 `peers` is [[gid, {peer name: address}] ...], and `asked` is a `RecoveryRequest`.
 
 In STATUS, `cleaned` is the last change that is cleaned up except for `left`, which is {gid: shards to clean up there},
-`steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since
-0.7.0 there are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count
-`fallbacks`. Since 0.8.0 there are `recoveries`, a list of `RecordedRecovery`.
+`steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait.
+`copies` is [[shard, phase, bytes copied, bytes] ...], `moved` is [shards, bytes], `fallbacks` is a count, and
+`recoveries` is a list of `RecordedRecovery`.
 
 A `request` is a random id. It makes a change safe to repeat: the controllers answer with the recorded outcome. The
 reply MAYBE means "ask again". If a change waits for another one and its client disappears, or does not ask again in
@@ -210,7 +210,7 @@ def checked_recovery_request(value: Any) -> RecoveryRequest:
 
 
 def _checked_retire_args(args: list[Any]) -> list[Any]:
-    """Check RETIRE's arguments, and return the fields of `RetireGroups`. Earlier releases omit the last one."""
+    """Check RETIRE's arguments, and return the fields of `RetireGroups`. The last one is optional."""
     gids, arrived, *asked = checked_array(args, 3 if args[2:] else 2)
     return [checked_gids(gids), checked_shard_move_nums(arrived), checked_recovery_request(asked[0]) if asked else None]
 
@@ -247,7 +247,7 @@ def _checked_standing_args(args: list[Any]) -> list[Any]:
     """Check STANDING's arguments, and return the fields of `GetStanding`. Drop the addresses of a controller.
 
     Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which
-    peers conclude that the controllers run an earlier release.
+    peers of 1.3.0 conclude that the controllers lack this method.
     """
     try:
         gid, names = checked_array(args, 2)

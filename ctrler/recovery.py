@@ -194,8 +194,8 @@ async def recover_groups(controller: Controller, order: RecoveryOrder, request: 
 async def _require_no_other_recovery(controller: Controller, lost: Collection[int], request: bytes) -> None:
     """Raise `OtherRecovery` if a request other than `request` is stored for one of the `lost` groups.
 
-    Usually `retire_groups` has refused such a conflict already. But a command of an earlier release sends it no
-    request.
+    Usually `retire_groups` has refused such a conflict already. But it gets no request at a level that stores
+    none.
     """
     for other in await recorded_recoveries(controller):
         if other.asked.id != request and not set(other.asked.lost).isdisjoint(lost):

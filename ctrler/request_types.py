@@ -250,7 +250,7 @@ class RetireGroups(NamedTuple):
     arrived: frozenset[tuple[int, int]]
     """The finished moves into them, as (shard, num), from a surviving disk. A cancel does not undo these."""
     recovery: RecoveryRequest | None
-    """The operator's request, or None if the command sends none, as those of earlier releases do."""
+    """The operator's request, or None at a level that stores none."""
 
 
 class ForwardCommand(NamedTuple):

@@ -145,7 +145,7 @@ class ShardSession:
         async with self._asking:
             if trio.current_time() >= self.recent_until:
                 reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
-                # A server that does not know this call refuses it. Then the reply to the write carries the tick.
+                # If the server refuses this call, the reply to the write carries the tick.
                 with suppress(CodecError):
                     self.record_tick(version_number_of(reply) if reply.code is Code.OK else None)
                 self.recent_until = trio.current_time() + SESSION_TICK_FRESH_FOR_S

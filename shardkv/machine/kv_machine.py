@@ -507,7 +507,7 @@ class VersionedMachine:
                 case Method.IDENTITY:
                     return [int(Code.OK), self.identity(txn)]
                 case Method.STATUS:
-                    # The argument is optional. Callers of earlier releases send none, and expect every shard.
+                    # The argument is optional. A caller that sends none expects every shard.
                     return [int(Code.OK), [list(row) for row in self.shard_table(txn, held=bool(args and args[0]))]]
                 case _:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")

@@ -73,7 +73,7 @@ def _metric_families(status: BriefStatus, shards: Mapping[str, int], keys: int) 
         "shardkv_refusing_clients",
         "gauge",
         "1 while new clients are refused.",
-        _sample(int(bool(port.get("refusing")))),
+        _sample(int(bool(port["refusing"]))),
     )
     cut: list[Sample] = [({"why": why}, count) for why, count in sorted(port["cut"].items())]
     yield "shardkv_cut_connections", "counter", "Connections that ended because of a limit.", cut

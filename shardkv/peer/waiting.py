@@ -111,6 +111,6 @@ class NotServingStandIn:
         settings = self._settings
         peers = [address_text(at) for at in settings.peers.values()]
         identity = [settings.cluster.hex(), settings.gid, settings.peer, peers, list(settings.controllers), self.nonce]
-        if self._is_rescuing:  # tools up to 0.8.0 do not match the longer list, so they do not take the peer for empty
+        if self._is_rescuing:  # so that no tool takes the peer for empty
             identity.append(Problem.RESCUING.value)
         return [int(Code.REFUSED), self.reason, identity]

@@ -6,8 +6,8 @@ decoding and levels come from there. `shardkv.wire.limits` checks their fields. 
 replies, and `shardkv.wire.replies` decodes them.
 
 **The rule**: the log stores commands as they were sent, and they are applied forever. So a new command or field needs a
-new level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses
-CHANGES and TICK: its callers must be able to do without.
+new level (`shardkv.raftlog.levels`). A new method does not, but peers of the previous release refuse it: for one
+release, its callers must be able to do without.
 """
 
 from __future__ import annotations

@@ -161,7 +161,7 @@ def reason_in(reply: list[Any]) -> str:
 
 
 def level_in(reply: Any) -> int:
-    """Return the level in a reply to PEER_INFO. Version 0.1.0 does not report it, and gets `FIRST_LEVEL`."""
+    """Return the level in a reply to PEER_INFO, or `FIRST_LEVEL` for a refusal, as from a peer without a disk."""
     match reply:
         case [Code.OK, {"level": int(level)}]:
             return level

@@ -195,6 +195,13 @@ def test_a_member_that_keeps_a_shard_is_named() -> None:
     last_group_leaves(body)
 
 
+def test_without_stay_the_shards_of_nobody_keep_their_owners() -> None:
+    old = ShardConfig(4, (1, 2, 2), {1: ("a",), 2: ("b",)})
+    assert ShardConfig(5, (0, 0, 0)).keeping(old) == ShardConfig(5, old.shards, old.groups)
+    new = ShardConfig(5, (0, 3, 3), {3: ("c",), 4: ("d",)})
+    assert new.keeping(old) == ShardConfig(5, (1, 3, 3), {1: ("a",), 3: ("c",), 4: ("d",)})
+
+
 def test_keeping() -> None:
     old = ShardConfig(4, (1, 1, 2), {1: ("a",), 2: ("b",)})
     assert ShardConfig(5, (0, 0, 0)).keeping(old, range(3)) == ShardConfig(5, old.shards, old.groups)

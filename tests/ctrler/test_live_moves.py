@@ -145,12 +145,12 @@ def test_the_status_does_not_advise_to_forget_a_member(monkeypatch):
     assert "ctrl forget 2" in said and "ctrl forget 1" not in said
 
 
-def test_the_commands_show_progress_also_for_older_controllers():
-    old = {"steps": [[3, "copy", 2, 0.1]]}
-    new = old | {"copies": [[3, "copying", 2_000_000, 12_000_000]], "moved": [1, 8_000_000]}
-    assert (moving_shard_lines(old), progress_bar(old)) == (["  shard 3: copy at group 2 for 0.1 s"], "")
-    assert moving_shard_lines(new) == ["  shard 3: copying, 2.0 of 12.0 MB copied; copy at group 2 for 0.1 s"]
-    assert progress_bar(new) == "[##########          ] 10.0 of 20.0 MB, shards: 1 copying, 1 moved"
+def test_the_commands_show_progress_with_and_without_copied_bytes():
+    early = {"steps": [[3, "copy", 2, 0.1]], "copies": [], "moved": [0, 0]}
+    later = early | {"copies": [[3, "copying", 2_000_000, 12_000_000]], "moved": [1, 8_000_000]}
+    assert (moving_shard_lines(early), progress_bar(early)) == (["  shard 3: copy at group 2 for 0.1 s"], "")
+    assert moving_shard_lines(later) == ["  shard 3: copying, 2.0 of 12.0 MB copied; copy at group 2 for 0.1 s"]
+    assert progress_bar(later) == "[##########          ] 10.0 of 20.0 MB, shards: 1 copying, 1 moved"
 
 
 @pytest.mark.medium

@@ -95,7 +95,7 @@ def test_the_controllers_refuse_a_request_that_has_passed_all_its_own_checks():
         late, plan = await planned(cluster, old)
         with pytest.raises(Refused, match="came first"):
             await late._retire_lost_groups(plan, lambda: stop_at("retired", cluster, new))
-        with pytest.raises(Refused, match="came first"):  # as the command of 0.7.0 asks
+        with pytest.raises(Refused, match="came first"):  # without retiring them first
             await api.recover_groups(cluster.controller_client(), RecoveryOrder([2], {}, 0, {}, ""), b"other")
 
     run_with_filled_cluster(body)

@@ -73,7 +73,7 @@ def test_a_request_and_each_disk_are_recorded_whoever_leads():
             return leader.core.state.membership.incarnation_of(3) if isinstance(outcome, LogId) else outcome.why
 
         assert "was not added" in await ask(10, "a:1", 7)
-        await add_member(leader, Member(3, 10))  # as 0.7.0 asks
+        await add_member(leader, Member(3, 10))  # without an address
         assert [await ask(20, "a:1"), await ask(30, "a:1"), await ask(10, "a:1", 7)] == [10, 10, 11]
         group.crash(leader.core.state.me)
         leader = group.peers[await group.wait_leader()].node

@@ -19,7 +19,7 @@ def stream(monkeypatch):
 
 
 @pytest.mark.linux("SOCK_SEQPACKET")
-def test_a_packet_has_the_form_that_running_peers_of_older_releases_send():
+def test_a_packet_has_the_form_that_running_peers_of_the_previous_release_send():
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         socket.send_fds(ours, [b"info\0{}\0place"], [ours.fileno()])

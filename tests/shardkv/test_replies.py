@@ -37,6 +37,7 @@ from shardkv.wire.replies import (
     statuses_of,
     versions_of,
 )
+from tests.support.fake_peers import IDLE_CONTROLLERS_STATUS
 
 CONFIG = ShardConfig.initial(1).to_json()
 STATUS = [0, "serving", 1, None, 2, 30, 4, 5]
@@ -191,12 +192,11 @@ def test_a_configuration_of_another_format_refuses_the_call() -> None:
         assert type(run(make_client, lambda kv: kv.get("k"), {ControllerMethod.QUERY: bad})) is Refused, bad
 
 
-ABOUT = {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []}
 CONTROLS = {
     ControllerMethod.JOIN: (lambda control: control.join({1: ["a:1"]}), [0, 2]),
     ControllerMethod.CANCEL: (lambda control: control.cancel(b"id"), [0, 2]),
     ControllerMethod.REQUEST: (lambda control: control.request_state(b"id"), [0, "done", 2, ""]),
-    ControllerMethod.STATUS: (lambda control: control.status(), [0, ABOUT]),
+    ControllerMethod.STATUS: (lambda control: control.status(), [0, IDLE_CONTROLLERS_STATUS]),
     ControllerMethod.HISTORY: (lambda control: control.history(1, 1), [0, [[1, CONFIG, b"id", 5, 6]]]),
     ControllerMethod.TOKENS: (lambda control: control.tokens(), [0, [["name", bytes(32), 1, 5]]]),
 }

@@ -17,7 +17,18 @@ from shardkv.raftlog.types import HIGHEST_LEVEL, Member, Membership
 from shardkv.version import VERSION
 from shardkv.wire.protocol import Method
 
-NEW_KEYS = ("members", "followers", "controllers_unheard_s")
+IDLE_CONTROLLERS_STATUS = {
+    "current": 1,
+    "next": 1,
+    "cleaned": 1,
+    "left": {},
+    "steps": [],
+    "waiting": [],
+    "copies": [],
+    "moved": [0, 0],
+    "fallbacks": 0,
+    "recoveries": [],
+}
 
 
 def address(gid, peer):
@@ -37,7 +48,7 @@ class FakePeers:
     refusing = ()
     due, repairs, retired, nameless = "", (), (), ()
 
-    def __init__(self, groups, old=False):
+    def __init__(self, groups):
         self.said, self.took_s, self.meanwhile = {}, 0.0, lambda now: None
         self.committed = dict(groups)
         for gid, peers in groups.items():
@@ -59,15 +70,13 @@ class FakePeers:
                     "applied": [12, 50],
                     "last": [12, 50],
                     "state_hash": "aa",
-                    "port": {"certificate": None},
+                    "port": {"certificate": None, "refusing": ""},
                     "controllers_unheard_s": 1.0,
                     "controllers": [address(0, one) for one in groups[0]],
                     "shards": [[shard, "serving" if gid == 1 else "absent"] for shard in range(2)],
                     "members": [[one, True, address(gid, one)] for one in peers],
                     "followers": [[one, None, 0] for one in peers[1:] if peer == peers[0]],
                 }
-                for key in NEW_KEYS if old else ():
-                    del self.said[gid, peer][key]
         named = {gid: tuple(address(gid, peer) for peer in peers[:3]) for gid, peers in groups.items() if gid}
         self.routing = Routing(config(1, 1, 1), None, named)
 
@@ -97,10 +106,7 @@ class FakePeers:
             QUERY_METHOD: [0, *encode_routing(self.routing)],
             ControllerMethod.OVERVIEW: [0, self.due, "", [], list(self.nameless)],
             ControllerMethod.REPAIRS: [0, list(self.repairs), list(self.retired)],
-            ControllerMethod.STATUS: [
-                0,
-                {"current": 1, "next": 1, "cleaned": 1, "left": {}, "steps": [], "waiting": []},
-            ],
+            ControllerMethod.STATUS: [0, IDLE_CONTROLLERS_STATUS],
             Method.SCAN: [0, [], False],
         }[method]
 

@@ -9,9 +9,9 @@ PROGRESS_BAR_WIDTH = 20
 
 def moving_shard_lines(status: dict[str, Any]) -> list[str]:
     """Return a line for each moving shard in `status`, with its phase, the bytes copied, and the step that it is
-    waiting for. Controllers before 0.7.0 report only the steps."""
+    waiting for."""
     parts: dict[int, list[str]] = {}
-    for shard, phase, copied, size, *_ in status.get("copies", ()):
+    for shard, phase, copied, size, *_ in status["copies"]:
         parts[shard] = [f"{phase}, {_format_part_of_total_mb(copied, size)} copied"]
     for shard, step, gid, age in status["steps"]:
         parts.setdefault(shard, []).append(f"{step} at group {gid} for {age:.1f} s")
@@ -21,7 +21,7 @@ def moving_shard_lines(status: dict[str, Any]) -> list[str]:
 def progress_bar(status: dict[str, Any]) -> str:
     """Return a one-line progress bar for the bytes copied of all shards whose move has begun, or "" if there are no
     bytes to show."""
-    copies, (moved, moved_bytes) = status.get("copies", ()), status.get("moved", (0, 0))
+    copies, (moved, moved_bytes) = status["copies"], status["moved"]
     copied, size = (moved_bytes + sum(row[column] for row in copies) for column in (2, 3))
     if not size:
         return ""

@@ -130,7 +130,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
         click.echo(f"configuration {found['current']}, no change runs")
     for line in moving_shard_lines(found):
         click.echo(line)
-    if found.get("fallbacks"):
+    if found["fallbacks"]:
         click.echo(
             f"  moves that fell back to a frozen copy: {found['fallbacks']} (the leading controller's log says why)"
         )

@@ -53,17 +53,16 @@ def test_new_and_idle_clients_get_a_sure_answer_after_sessions_were_dropped() ->
     simulate(body)
 
 
-@pytest.mark.parametrize("refusal", [Code.BAD_REQUEST, Code.DENIED])
-def test_a_server_that_tells_no_tick_is_asked_once_and_takes_writes(refusal: Code) -> None:
+def test_a_server_that_tells_no_tick_is_asked_once_and_takes_writes() -> None:
     async def body(world: SimWorld) -> None:
         def answer(requests: Sequence[Request]) -> None:
             for request in requests:
                 methods.append(request.method)
-                request.reply([refusal, "unknown method"] if request.method == Method.TICK else [Code.OK, 7, 1])
+                request.reply([Code.DENIED, "no"] if request.method == Method.TICK else [Code.OK, 7, 1])
 
         methods: list[int] = []
-        world._host("older").serve(0, answer)
-        kv = client_of(world, "client", ["older"])
+        world._host("server").serve(0, answer)
+        kv = client_of(world, "client", ["server"])
         assert await call_each_concurrently("ab", lambda key: kv.put(key, b"")) == {"a": 7, "b": 7}
         assert methods == [Method.TICK, Method.WRITE, Method.WRITE]
 

@@ -12,8 +12,6 @@ from shardkv.machine import expiry
 from shardkv.peer import lock_queues
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
-from shardkv.wire.methods import METHODS
-from shardkv.wire.protocol import Method
 
 pytestmark = pytest.mark.virtual
 
@@ -169,19 +167,8 @@ def test_an_expired_lock_is_taken_although_its_row_is_not_removed(monkeypatch: p
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("what", ["old peers", "some old clients", "a full peer"])
-def test_waiters_without_a_place_still_get_the_lock_alone(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = _QueuePosition.ask
-
-    async def some_ask(place: _QueuePosition) -> int | None:
-        return await ask(place) if place._value[0] % 2 else None
-
-    if what == "old peers":
-        monkeypatch.delitem(METHODS, Method.LOCK_TURN)
-    elif what == "some old clients":
-        monkeypatch.setattr(_QueuePosition, "ask", some_ask)
-    else:
-        monkeypatch.setattr(lock_queues, "MAX_WAITING_REQUESTS", 6)
+def test_waiters_without_a_place_still_get_the_lock_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock_queues, "MAX_WAITING_REQUESTS", 6)
 
     async def body(world: SimWorld) -> None:
         clients = await connected(await small_cluster(world), 8)

@@ -50,6 +50,7 @@ STATUS: dict[str, Any] = {
         "clients": 1,
         "waiting": 0,
         "refused": 2,
+        "refusing": "",
         "answered": 8,
         "answered_s": 0.5,
         "cut": {"unread": 1},

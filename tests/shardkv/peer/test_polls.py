@@ -62,7 +62,7 @@ async def idle(autojump_clock):
     return peer
 
 
-@pytest.mark.parametrize("hears", [None, ALL[:2], [*ALL, "d:1"]], ids=["0.7.0", "fewer", "more"])
+@pytest.mark.parametrize("hears", [None, ALL[:2], [*ALL, "d:1"]], ids=["none", "fewer", "more"])
 async def test_all_are_asked_unless_the_leader_speaks_for_exactly_them(autojump_clock, idle, hears):
     idle.replies["a:1"] = leader(hears=hears)
     assert await idle.poll(3) == ALL

@@ -123,7 +123,7 @@ def test_after_a_cancelled_join_the_advice_leads_to_a_balanced_cluster(cluster):
             cluster.pause("server-2-0")
             nursery.start_soon(remote.controllers.join, {3: cluster.manifest.groups[3].addresses})
             with trio.fail_after(60):
-                while not (await remote.controllers.status()).get("moved", [0])[0]:  # the shard of group 1
+                while not (await remote.controllers.status())["moved"][0]:  # the shard of group 1
                     await trio.sleep(0.05)
             await remote.controllers.cancel()
             nursery.cancel_scope.cancel()

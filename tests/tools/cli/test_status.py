@@ -68,10 +68,9 @@ def test_a_refusal_is_not_told_as_silence(status):
     assert "a wrong secret" in told.text and "silent" not in told.text
 
 
-@pytest.mark.parametrize("old", [False, True])
 @pytest.mark.parametrize("listed", [None, {0: 1, 1: 3}, {0: 1}])
-def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
-    peers = FakePeers(THREE, old)
+def test_a_cluster_that_is_well_is_told_so_at_once(status, listed):
+    peers = FakePeers(THREE)
     told = status(peers, listed)
     assert (told.code, told.problems, peers.took_s) == (0, {}, 0)
     assert (
@@ -80,7 +79,6 @@ def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
     assert [row["survives"] for row in told.rows.values()] == [0, 1, 1, 1]
 
 
-@pytest.mark.parametrize("old", [False, True])
 @pytest.mark.parametrize(
     ("said", "problem", "survives", "words"),
     [
@@ -99,8 +97,8 @@ def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
         ({"port": {"certificate": None, "refusing": "at most 3"}}, "refusing", 1, "refuses new clients: at most 3"),
     ],
 )
-def test_a_peer_that_does_not_do_its_part_is_named(status, old, said, problem, survives, words):
-    peers = FakePeers(THREE, old)
+def test_a_peer_that_does_not_do_its_part_is_named(status, said, problem, survives, words):
+    peers = FakePeers(THREE)
     peers.said[1, 2] |= said
     told = status(peers)
     assert (told.code, told.problems, told.rows[1, 0]["survives"]) == (1, {(1, 2): [problem]}, survives)

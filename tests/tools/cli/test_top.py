@@ -35,7 +35,7 @@ def row(gid: int, peer: int, applied: int, **fields: Any) -> dict[str, Any]:
 
 DEAD = {"name": "server-1-2", "gid": 1, "peer": 2, "state": "dead", "pid": None}
 SHARDS = [[0, "serving", 3, 0, 7, 70, 1, 1], [1, "frozen", 3, 2, 7, 70, 1, 1], [2, "deleted", 3, 0, 0, 0, 0, 0]]
-CHANGE = {"current": 3, "next": 4, "steps": [[1, "copy", 2, 1.5]], "trouble": "", "cleaned": 3}
+CHANGE = {"current": 3, "next": 4, "steps": [[1, "copy", 2, 1.5]], "copies": [], "trouble": "", "cleaned": 3}
 
 
 def shown(found: Frame, width: int = 80) -> str:

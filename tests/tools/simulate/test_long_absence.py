@@ -1,4 +1,4 @@
-"""The phase in which peers are away for long, without the rest of a seed, and a group with peers of 1.1.0."""
+"""The phase in which peers are away for long, without the rest of a seed."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def play(seed, *, tcp=False, net=RELIABLE, clocks_are_right=None):
 
 
 def ignore_pauses(monkeypatch, peers):
-    """These peers do not notice their pauses. That is all in which the time of 1.1.0 differs."""
+    """These peers do not notice their pauses."""
     note_pause = CoreState._note_pause
     monkeypatch.setattr(CoreState, "_note_pause", lambda state, now: state.me in peers or note_pause(state, now))
 
@@ -75,7 +75,7 @@ def test_the_check_finds_a_key_that_expires_early(monkeypatch):
             play(seed, clocks_are_right=False)
 
 
-def seconds_that_a_key_loses(old_peers, third_is_paused):
+def test_a_key_loses_no_time_when_paused_peers_wake():
     """The first leader is paused while the time runs slow. It wakes after its successor was killed."""
 
     async def trial(world):
@@ -87,26 +87,17 @@ def seconds_that_a_key_loses(old_peers, third_is_paused):
         await trio.sleep(3)
         second = await group.wait_leader()
         (third,) = set(group.names) - {first, second}
-        ignore_pauses(monkeypatch, {"none": (), "first": (first,), "all": range(3)}[old_peers])
         world.wall_offsets_s[group.names[second]] = -60.0
         await trio.sleep(40)
         await kv.put("lease", b"", ttl=100)
         written = world.now()
         group.crash(second)
-        if third_is_paused:
-            group.pause(third)
-        await trio.sleep(3 if third_is_paused else 6)
+        group.pause(third)
+        await trio.sleep(3)
         group.resume(first, third)
         return 100 - await kv.ttl("lease") - (world.now() - written)
 
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        return Simulation(1, 200)(trial)
-
-
-def test_a_woken_peer_of_1_1_0_does_no_more_harm_beside_a_new_peer_that_doubts_its_time():
-    assert abs(seconds_that_a_key_loses("none", third_is_paused=True)) < 0.5
-    worst_of_old_peers_s = seconds_that_a_key_loses("all", third_is_paused=False)
-    assert 2 < seconds_that_a_key_loses("first", third_is_paused=True) < worst_of_old_peers_s + 0.5
+    assert abs(Simulation(1, 200)(trial)) < 0.5
 
 
 def test_a_crash_just_after_a_pause_does_not_make_the_woken_peers_guesses_count():

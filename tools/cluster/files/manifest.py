@@ -200,7 +200,7 @@ class Manifest(Tuning):
         replaced, except for `format`, `routes` and the keys in `overrule`. Raises `SettingsError` for a file with a
         mistake, and leaves it as it is.
 
-        `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them.
+        `up` creates the directories itself, so its files name no level.
         """
         replaced = []
         for peer in self.groups[gid].peers:

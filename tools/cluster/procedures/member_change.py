@@ -19,7 +19,6 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name
 from shardkv.raftlog import features
 from shardkv.raftlog.member_rules import format_already_added
-from shardkv.raftlog.refusals import NEEDS_UPGRADE_TEXT
 from shardkv.raftlog.types import LogId
 from shardkv.tools.cluster.errors import ClusterError, ProgressCallback, WrongCall, explain_outcome_on_interrupt
 from shardkv.tools.cluster.remote.health import PROBLEMS_THAT_STILL_VOTE, GroupHealth
@@ -65,12 +64,9 @@ class MemberChange:
                 found = await self.remote.members(self.gid)
                 if found is not None and found.commit >= since:
                     return found
-                if not since:
-                    statuses = await peer_statuses(self.remote.rpc, {address: address for address in listed})
-                    if statuses and all("members" not in status for status in statuses.values()):
-                        raise WrongCall(NEEDS_UPGRADE_TEXT)
-                    if not statuses:
-                        break
+                # A peer that runs may learn the members soon. If none runs, waiting is useless.
+                if not since and not await peer_statuses(self.remote.rpc, {address: address for address in listed}):
+                    break
                 await trio.sleep(MEMBERS_POLL_S)
         raise Unavailable(f"group {self.gid} does not answer at {', '.join(listed)}")
 
