@@ -49,7 +49,7 @@ def other_runs_of_same_accident(given: Sequence[WriteRun], runs: Sequence[WriteR
 
 def _sender(run: WriteRun) -> WriteSender:
     # One Redis connection writes without a session to its peer's own group, and through a shared client to the others.
-    return WriteSender(0, run.token) if is_shared_client(run.client) and run.token is not None else run.writer
+    return WriteSender(0, run.token) if is_shared_client(run.client) else run.writer
 
 
 def _is_same_work(run: WriteRun, other: WriteRun) -> bool:

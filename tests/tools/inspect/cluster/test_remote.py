@@ -27,7 +27,7 @@ from tests.support.processes import children
 pytestmark = pytest.mark.process
 
 OF_ONE = [["info", "--json"], ["log", "--json"], ["replay", "--to-index", "applied", "--key", "key-2"]]
-OF_ALL = [["verify"], ["timeline", "--json"], ["log", "--json"]]
+OF_ALL = [["verify"], ["timeline", "--json"]]
 """The others (get, scan, sessions, history, diff, config-history, shiviz) ask the same reader in the same way."""
 
 
@@ -106,7 +106,7 @@ async def refusals(address: str, directory: str, tmp_path: Path) -> None:
     nobody = await run("info", "127.0.0.1:1")
     assert nobody.exit_code == 3 and "127.0.0.1:1 does not answer" in nobody.stderr
     mixed = await run("verify", directory, "127.0.0.1:1", "--json")
-    assert mixed.exit_code == 3 and json.loads(mixed.output)[directory] == []
+    assert mixed.exit_code == 3 and json.loads(mixed.stdout)[directory] == []
 
 
 @pytest.mark.medium
