@@ -22,16 +22,16 @@ LEVEL_POLL_S = 0.5
 
 async def follow_cluster_level(replica: Replica) -> bool:
     """Return when this peer's group has the level, and say whether this peer has raised it."""
-    last_logged = ""
+    last_logged: type[Exception] | None = None
     while replica.level.committed() < LOWEST_SERVED_LEVEL:
         try:
             if replica.node.is_leader() and await _cluster_level(replica) >= LOWEST_SERVED_LEVEL:
                 await replica.level.raise_to(LOWEST_SERVED_LEVEL)
                 return True
         except (Refused, Unavailable, NotRaised) as error:
-            if str(error) != last_logged:
-                last_logged = str(error)
-                replica.trouble(f"the group's level has not risen yet: {error}")
+            if type(error) is not last_logged:  # the text names the controller that was tried last, and so varies
+                last_logged = type(error)
+                replica.call_trouble(f"the group's level has not risen yet: {error}")
         await trio.sleep(LEVEL_POLL_S)
     return False
 

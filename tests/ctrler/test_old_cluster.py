@@ -10,6 +10,7 @@ from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.groups import NoIdentity
 from shardkv.ctrler.leader_loop import IDLE_POLL_S
 from shardkv.errors import Maybe
+from shardkv.peer.replica import Replica
 from shardkv.raftlog.levels import GroupLevelControl, NotRaised
 from shardkv.raftlog.types import FIRST_LEVEL, LOWEST_SERVED_LEVEL
 from shardkv.tools.testkit.sim_cluster.checks import check_peers, settle
@@ -186,3 +187,16 @@ def test_the_controllers_are_killed_at_each_point_of_the_raise(victims):
         if points[-1] == "upgrade.controllers.done":
             break
     assert {"save.begin", "save.commit", "save.done", "upgrade.controllers.done"} <= set(points)
+
+
+def test_a_group_that_cannot_reach_its_controllers_logs_that_once(monkeypatch):
+    logged = []
+    monkeypatch.setattr(Replica, "call_trouble", lambda replica, text: logged.append((replica.settings.gid, text)))
+
+    async def main(world):
+        old = await OldCluster(world, 5, controllers=3).fill()
+        old.group(0).crash()
+        await trio.sleep(15)
+
+    play(main)
+    assert sorted(gid for gid, text in logged if "has not risen" in text) == [1, 2, 3]
