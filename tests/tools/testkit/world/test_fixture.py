@@ -291,8 +291,43 @@ def test_what_a_world_ignores_is_named(tmp_path) -> None:
     assert "1 failed, 6 passed" in said
     assert "on a real socket or pipe, for which virtual time does not wait" in said
     assert dict(re.findall(r"::(test_\w+)\S*: (the [^:,]*)", said)) == {
-        "test_only_named": "the fixture `prepared` has not run",
-        "test_autouse": "the fixture `everywhere` has not run",
         "test_outside": "the fixture `returned` of anyio runs outside of the world",
-        "test_clock": "the world ignores the clock `mock_clock`",
     }
+
+
+NOT_ARGUMENTS = """
+import pytest, trio
+
+@pytest.fixture
+def steps(): return []
+
+@pytest.fixture(autouse=True)
+async def checked(nursery, steps):
+    steps.append("autouse")
+    yield
+    assert "overdrawn" not in steps
+
+@pytest.fixture
+async def named(steps): steps.append("named")
+
+@pytest.fixture
+async def argument(steps): steps.append("argument")
+
+@pytest.fixture
+async def real(): await trio.open_tcp_stream("database", 5432)
+
+@pytest.mark.usefixtures("named")
+async def test_order(world, argument, steps): assert steps == ["autouse", "named", "argument"]
+
+async def test_wrong(world, steps): steps.append("overdrawn")
+
+@pytest.mark.usefixtures("real")
+async def test_real(world): pass
+"""
+
+
+@pytest.mark.slow
+def test_fixtures_from_autouse_and_usefixtures_run_in_the_world(tmp_path) -> None:
+    said = run_test_file(tmp_path, NOT_ARGUMENTS, "--tb=short", others=True)
+    assert "2 failed, 1 passed" in said and "assert 'overdrawn' not in" in said, said
+    assert "The fixture `real` runs inside the world. If it must not, override it." in said
