@@ -485,12 +485,11 @@ def test_what_cannot_be_simulated_is_refused_in_one_line(act, text):
 def test_asyncio_run_is_refused_on_a_trio_host_too_and_works_after_the_world():
     def with_a_fallback():
         asyncio.Runner().close()
-        try:
+        with suppress(OSError, RuntimeError):
             asyncio.run(forever())
-        except OSError as error:
-            return str(error)
 
-    assert 'backend="asyncio"' in run(with_a_fallback, backend="trio")
+    with pytest.raises(NotSimulated, match='backend="asyncio"'):
+        run(with_a_fallback, backend="trio")
     assert asyncio.run(anyio.to_thread.run_sync(int)) == 0
 
 

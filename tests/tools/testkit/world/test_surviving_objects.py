@@ -233,9 +233,15 @@ def test_names_may_differ_between_runs() -> None:
     assert summary.endswith("all 4 disk states; the folder began empty")
 
 
-@pytest.mark.parametrize("action", [NOTE.read_text, lambda: asyncio.sleep(1), lambda: asyncio.run(asyncio.sleep(1))])
-def test_an_error_from_the_empty_folder_or_from_asyncio_advises_a_folder(action) -> None:
-    advice = "empty folder.*`folder=`" if action == NOTE.read_text else "asyncio needs `folder=`"
+@pytest.mark.parametrize(
+    ("action", "advice"),
+    [
+        (NOTE.read_text, "empty folder.*`folder=`"),
+        (lambda: asyncio.sleep(1), "asyncio needs `folder=`"),
+        (lambda: asyncio.run(asyncio.sleep(1)), r"asyncio.run\(\) is not possible.*\n.*folder=tmp_path"),
+    ],
+)
+def test_an_error_from_the_empty_folder_or_from_asyncio_advises_a_folder(action, advice) -> None:
     with pytest.raises((OSError, RuntimeError), match=advice):
         sweep_of(action, setup=None)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import inspect
 import logging
 import signal
@@ -98,11 +97,6 @@ def _refuse_other_loop(what: str, /, *args: object, **options: object) -> NoRetu
     __tracebackhide__ = True
     for coroutine in filter(inspect.iscoroutine, args):
         coroutine.close()  # or Python would add a warning
-    if (host := host_or_none()) is not None and not host.on_asyncio:
-        # Programs of 0.6.0 may catch this.
-        error = OSError(errno.EBADF, f"{what} is not simulated: {USE_HOST_LOOP_HINT}")
-        error.add_note(NEEDS_ASYNCIO_HINT)
-        raise error
     raise refuse(what, USE_HOST_LOOP_HINT)
 
 
