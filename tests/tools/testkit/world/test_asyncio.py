@@ -16,7 +16,7 @@ import sys
 import time
 import weakref
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 
 import anyio
@@ -375,12 +375,116 @@ def test_the_report_has_the_exceptions_that_nobody_has_seen(crashes):
             host.crash()
 
     world = World()
-    world.run(main)
+    with pytest.raises((TypeError, ZeroDivisionError), match="Nothing on app has handled this exception"):
+        world.run(main)
     assert {re.sub(r":\d+", "", line) for line in world.report() if "unhandled" in line} == {
         "app had an unhandled ValueError at test_asyncio.py (fail), after 1.0000 s: oops",
         "app had an unhandled TypeError at test_asyncio.py (fail), 2 times, first after 1.0000 s: oops",
         "app had an unhandled ZeroDivisionError at test_asyncio.py (<lambda>), after 2.0000 s: division by zero",
     }
+
+
+class PeerIsDown(Exception):
+    pass
+
+
+def caused_by(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+def serve_one_failing_request(error, afterwards=lambda host: None):
+    async def handle(reader, writer):
+        with closing(writer):
+            raise error
+
+    async def main():
+        host = world.host("app", asyncio.start_server, handle, None, 7, backend="asyncio")
+        for _ in range(2):
+            await trio.sleep(1)
+            async with await trio.open_tcp_stream("app", 7):
+                await trio.sleep(1)
+            afterwards(host)
+
+    world = World()
+    world.run(main)
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        caused_by(AssertionError(), ConnectionResetError()),
+        FileNotFoundError(),
+        PeerIsDown(),
+        ExceptionGroup("", [ConnectionResetError(), KeyError()]),
+    ],
+    ids=repr,
+)
+def test_a_bug_in_a_handler_fails_the_test_unless_the_test_asks_for_it(error):
+    with pytest.raises(type(error), match="Nothing on app has handled"):
+        serve_one_failing_request(error)
+    serve_one_failing_request(error, lambda host: host.unhandled_errors())
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ConnectionResetError(),
+        TimeoutError(),
+        asyncio.IncompleteReadError(b"", 1),
+        caused_by(PeerIsDown(), BrokenPipeError()),
+    ],
+    ids=repr,
+)
+def test_a_handler_may_end_with_its_connection(error):
+    serve_one_failing_request(error)
+
+
+def test_asking_for_unhandled_errors_excuses_no_later_one():
+    async def main():
+        host = world.host("app", backend="asyncio")
+        assert not host.unhandled_errors()
+        await host.run(lambda: asyncio.get_running_loop().call_soon(int, "oops"))
+        await trio.sleep(1)
+
+    world = World()
+    with pytest.raises(ValueError, match="oops"):
+        world.run(main)
+
+
+@pytest.mark.parametrize(
+    ("error", "crashes", "fails"), [(PeerIsDown, True, False), (KeyError, True, True), (PeerIsDown, False, True)]
+)
+def test_a_crash_may_come_before_the_program_awaits_an_expected_failure(error, crashes, fails):
+    async def fail():
+        raise error
+
+    async def program():
+        task = asyncio.create_task(fail())
+        await asyncio.sleep(5)
+        await task
+
+    async def main():
+        host = world.host("app", program, backend="asyncio")
+        await trio.sleep(1)
+        if crashes:
+            host.crash()
+
+    world = World()
+    with pytest.raises(error) if fails else nullcontext():
+        world.run(main)
+
+
+def test_a_failed_assert_that_a_server_logs_fails_the_test():
+    def serve(error):
+        try:
+            raise error
+        except error:
+            logging.getLogger("server").exception("a request has failed")
+
+    run(serve, ValueError)
+    with pytest.raises(AssertionError, match="Nothing on app has handled"):
+        run(serve, AssertionError)
 
 
 def test_on_a_trio_host_a_probe_finds_no_loop_and_only_an_uncaught_error_gets_a_hint():

@@ -258,6 +258,31 @@ def test_an_asyncio_host_fails_after_the_test_only_of_a_network_error() -> None:
         run_sweep(test, True, kinds=["reset"])
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("error", [AssertionError, ValueError])
+@pytest.mark.parametrize("in_callback", [False, True])
+def test_a_failed_assert_after_the_test_has_returned_fails_the_run(in_callback, error) -> None:
+    def fail():
+        raise error("late")
+
+    async def test(world):
+        async def serve():
+            await (loop := asyncio.get_running_loop()).run_on_trio(returned.wait)
+            if has_fault:
+                loop.call_soon(fail) if in_callback else fail()
+
+        returned = trio.Event()
+        world.host("server", serve, backend="asyncio")
+        with world.cancellable() as call:
+            await trio.sleep(1)
+        await trio.sleep(1)
+        has_fault = call.cancelled
+        returned.set()
+
+    sweep = run_sweep(test, kinds=["cancel"])
+    assert bool(sweep.failures) == (error is AssertionError) != ("after the test had returned" in sweep.summary())
+
+
 def test_a_kill_that_drops_written_data_says_so() -> None:
     async def test(world):
         async def greet(stream):

@@ -170,10 +170,10 @@ async def test_it(world, divisor):
 """
 
 
-def test_an_exception_that_asyncio_only_logs_gets_a_remark(tmp_path) -> None:
+def test_an_exception_that_asyncio_only_logs_fails_the_test(tmp_path) -> None:
     report = run_test_file(tmp_path, UNHANDLED)
-    assert "2 passed" in report and "test_it[0]: server had an unhandled ZeroDivisionError" in report, report
-    assert "test_it[1]:" not in report
+    assert "1 failed, 1 passed" in report and "server had an unhandled ZeroDivisionError" in report, report
+    assert "test_it[1]" not in report
 
 
 BACKENDS = """

@@ -16,8 +16,10 @@ from typing import Any, NoReturn
 
 import trio
 
+from shardkv.tools.common.user_code import user_lines
 from shardkv.tools.testkit.world.base.current import active, host_or_none, refuse
 from shardkv.tools.testkit.world.base.import_hooks import AttributePatch, ModulePatches
+from shardkv.tools.testkit.world.base.network_errors import leaf_errors
 from shardkv.tools.testkit.world.base.patches import patch_class_attribute, patch_function, refusing_stub
 
 USE_HOST_LOOP_HINT = 'give the async function to world.host(..., backend="asyncio"), which has its own loop'
@@ -122,8 +124,15 @@ def _record_logged_error(logger: logging.Logger, record: logging.LogRecord, real
             return  # servers such as uvicorn also log the exceptions with which a world ends their tasks
         error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
         if error is not None and record.levelno >= logging.WARNING and logger.name != "asyncio":
-            host.fidelity_warnings.note_error(error, host.simulation.clock.now, is_handled=True)
+            if any(map(_is_users_failed_assert, leaf_errors(error))):  # a web server logs it, and answers with 500
+                host.fidelity_warnings.note_unhandled(error, host.simulation.clock.now)
+            else:
+                host.fidelity_warnings.note_error(error, host.simulation.clock.now, is_handled=True)
     real(logger, record)
+
+
+def _is_users_failed_assert(error: BaseException) -> bool:
+    return isinstance(error, AssertionError) and bool(user_lines(list(traceback.walk_tb(error.__traceback__))[-1:]))
 
 
 all_host_loops: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()

@@ -153,7 +153,7 @@ class HostLoopDriver:
         try:
             await trio.sleep_forever()
         except trio.Cancelled:
-            self.loop.report_last_errors()
+            self.loop.report_last_errors(is_crash=False)
             if not self.loop.is_closed():
                 for task in (left := self.loop.tasks()):
                     task.cancel()
@@ -175,7 +175,7 @@ class HostLoopDriver:
         garbage is collected too.
         """
         loop = self.loop
-        loop.report_last_errors()
+        loop.report_last_errors(is_crash=True)
         with as_dead_host():
             with loop.running():
                 self._unwind_tasks()

@@ -12,6 +12,7 @@ patches            how functions are replaced in a world; those for randomness, 
 time_calls         the stand-ins for clocks
 cpython_patching   how a function of C code is changed in place
 import_hooks       how a library is changed without importing it
+network_errors     which exceptions come from a broken connection
 fidelity_warnings  why a crash may lose less than a real one
 module_state       one such reason: what programs keep in their modules
 """

@@ -1,29 +1,20 @@
 """Exceptions of hosts that react to a sweep's fault after the test has returned.
 
-By then the test may have closed a file or a channel that they use. So only a network error fails the run.
+By then the test may have closed a file or a channel that they use. So only a network error or a failed
+`assert` fails the run.
 """
 
 from __future__ import annotations
 
-import errno
-import socket
-import ssl
-from asyncio import IncompleteReadError
 from collections.abc import Awaitable, Callable
 
 import trio
 
 from shardkv.tools.testkit.world.base.current import HostDown
+from shardkv.tools.testkit.world.base.network_errors import is_from_network, leaf_errors
 from shardkv.tools.testkit.world.sweeps.sweep_run import SweepRun
 
-NETWORK_ERRORS = (ConnectionError, IncompleteReadError, socket.gaierror, ssl.SSLError)
-"""The exception classes that count as network errors.
-
-`trio.BrokenResourceError` is not listed, because memory channels raise it too. It counts only if its cause is a network
-error.
-"""
-NETWORK_ERRNOS = (errno.ETIMEDOUT, errno.ENOTCONN, errno.EHOSTUNREACH, errno.ENETUNREACH)
-TASK_ENDING_EXCEPTIONS = (trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
+NEVER_EXCUSED = (AssertionError, trio.Cancelled, HostDown, KeyboardInterrupt, GeneratorExit)
 
 
 async def run_excusing_test_end_errors(run: SweepRun, host: str, program: Callable[[], Awaitable[object]]) -> None:
@@ -34,26 +25,17 @@ async def run_excusing_test_end_errors(run: SweepRun, host: str, program: Callab
     except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
         if not run.hosts_are_reacting:
             raise
-        members = _leaf_errors(error)
-        if any(isinstance(member, TASK_ENDING_EXCEPTIONS) for member in members) or _is_from_network(error, set()):
+        if is_from_network(error) or not excuse_late_error(run, host, error):
             raise
-        run.late_remark = run.late_remark or (
-            f"{host} raised {members[0]!r:.200} after the test had returned "
-            "(to make that a failure, wait a moment before the test ends)"
-        )
 
 
-def _leaf_errors(error: BaseException) -> list[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        return [member for inner in error.exceptions for member in _leaf_errors(inner)]
-    return [error]
-
-
-def _is_from_network(error: BaseException | None, seen: set[int]) -> bool:
-    if error is None or id(error) in seen:  # causes can form a cycle
+def excuse_late_error(run: SweepRun, host: str, error: BaseException) -> bool:
+    """Turn `error`, which `host` has raised after the test returned, into a remark. Return False if it must not be."""
+    members = leaf_errors(error)
+    if any(isinstance(member, NEVER_EXCUSED) for member in members):
         return False
-    seen.add(id(error))
-    if isinstance(error, NETWORK_ERRORS) or (isinstance(error, OSError) and error.errno in NETWORK_ERRNOS):
-        return True
-    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    return any(_is_from_network(inner, seen) for inner in (error.__cause__, *members))
+    run.late_remark = run.late_remark or (
+        f"{host} raised {members[0]!r:.200} after the test had returned "
+        "(to make that a failure, wait a moment before the test ends)"
+    )
+    return True
