@@ -68,7 +68,7 @@ def test_faults_of_the_world_and_of_the_cluster_at_once(seed):
         await orders_while(world, cluster, lambda: inject_faults(world, 15), lambda: inject_faults(cluster, 15))
         assert world.net.conditions == before
 
-    world = World(seed, strict=True)
+    world = World(seed)
     before = world.net.conditions
     world.run(main)
 

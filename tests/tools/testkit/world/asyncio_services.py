@@ -163,7 +163,7 @@ def run_under_faults(name, seed):
         assert len(confirmed) > before
         assert set(confirmed) <= await server.run(store, 0)
 
-    world, service, numbers, confirmed = World(seed, strict=True), SERVICES[name](), itertools.count(1000), set()
+    world, service, numbers, confirmed = World(seed), SERVICES[name](), itertools.count(1000), set()
     with closing(world):
         world.run(main)
         return world.report()[0]

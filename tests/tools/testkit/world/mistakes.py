@@ -419,7 +419,7 @@ def run_under_faults(kind, wrong, seed, backend="trio"):
         return client.acknowledged
 
     VALUES.clear()
-    world = World(seed, strict=True)
+    world = World(seed)
     try:
         return world.run(main), world.report()
     finally:

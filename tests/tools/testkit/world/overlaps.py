@@ -162,7 +162,7 @@ async def unsynced_recovery(world, wrong, overlap):
 
 
 def run_seed(test, seed, *, wrong, overlap=True):
-    world = World(seed, strict=True)
+    world = World(seed)
     try:
         return world.run(test, world, wrong, overlap)
     finally:

@@ -309,7 +309,7 @@ def test_sqlite_keeps_its_commits_and_loses_an_open_transaction(journal, how) ->
 
     for seed in range(4):
         kept = []
-        files_after_restart(program, found := [], how=how, seed=seed, strict=True)
+        files_after_restart(program, found := [], how=how, seed=seed)
         assert found == [0, 2]
 
 
@@ -330,7 +330,7 @@ def test_lmdb_keeps_its_commits_and_loses_an_open_transaction(subdir, how) -> No
                 txn.commit()
 
     for seed in range(4):
-        files_after_restart(program, found := [], how=how, seed=seed, strict=True)
+        files_after_restart(program, found := [], how=how, seed=seed)
         assert found == [{}, {b"committed": b"1"}]
     assert type(lmdb.Environment) is type
 
@@ -377,7 +377,7 @@ def sqlite_with(pragmas):
     ],
 )
 def test_a_database_that_does_not_sync_is_named(program) -> None:
-    with pytest.warns(UserWarning, match="a has used the database db with.*: a real crash may lose commits"):
+    with pytest.raises(NotSimulated, match=r"a has used the database db with.*: a real crash may lose commits"):
         files_after_crash(program)
 
 
@@ -392,7 +392,7 @@ def test_a_database_that_does_not_sync_is_named(program) -> None:
 )
 def test_files_elsewhere_are_named(write, tmp_path) -> None:
     (tmp_path / "old").touch()
-    with pytest.warns(UserWarning, match="a has written to .*/data.*, outside of its folder"):
+    with pytest.raises(NotSimulated, match=r"a has written to .*/data.*, outside of its folder"):
         files_after_crash(lambda: write(tmp_path / "data"))
 
 
@@ -402,7 +402,7 @@ def test_a_file_that_two_hosts_share_is_named(tmp_path) -> None:
         await world.host("b").run(trio.Path(tmp_path, "data").read_text)
 
     world = World()
-    with pytest.warns(UserWarning, match="b has used .*/data, which a has written"):
+    with pytest.raises(NotSimulated, match=r"b has used .*/data, which a has written"):
         world.run(main)
     assert f"b has read real files outside of its folder: {tmp_path}/data" in world.report()
 
@@ -483,10 +483,10 @@ async def in_a_cache():
     ],
 )
 def test_state_in_a_module_is_named(program, name) -> None:
-    with pytest.warns(UserWarning, match=f"a has gone down, but what its program keeps in [^,]*{name} is still there"):
-        files_after_restart(program, how="kill")
+    with pytest.warns(UserWarning, match=f"a starts again, but what its program keeps in [^,]*{name} is still there"):
+        files_after_restart(program, how="kill", strict=False)
     with pytest.raises(NotSimulated, match=name):
-        files_after_restart(program, strict=True)
+        files_after_restart(program)
 
 
 @pytest.mark.parametrize(
@@ -503,7 +503,7 @@ def test_what_a_module_has_opened_before_the_world_is_named(opens, write, tmp_pa
 
     with closing(opens(tmp_path / "data")) as opened, pytest.raises(NotSimulated, match="OPENED"):
         monkeypatch.setattr(sys.modules[__name__], "OPENED", opened)
-        files_after_restart(program, strict=True)
+        files_after_restart(program)
 
 
 def test_constants_and_what_belongs_to_the_test_are_not_named(monkeypatch) -> None:
@@ -518,7 +518,7 @@ def test_constants_and_what_belongs_to_the_test_are_not_named(monkeypatch) -> No
         monkeypatch.setattr(sys.modules[__name__], "SETTING", 2)
         host.crash()
 
-    run_world(main, strict=True)
+    run_world(main)
 
 
 async def test_a_commit_of_lmdb_in_a_thread_takes_time_and_a_read_takes_none(world) -> None:

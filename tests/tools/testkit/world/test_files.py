@@ -248,13 +248,13 @@ def test_what_the_test_prepares_is_durable() -> None:
         world.run(main)
 
 
-def test_a_crash_warns_of_files_elsewhere(tmp_path: Path) -> None:
+def test_a_restart_fails_for_files_elsewhere(tmp_path: Path) -> None:
     def program() -> None:
         (tmp_path / "data").write_text("1")
         with tempfile.TemporaryFile() as file:
             file.write(b"2")
 
-    with pytest.warns(UserWarning, match="a has written to .*/data, outside of its folder: a crash loses nothing"):
+    with pytest.raises(NotSimulated, match=r"a has written to .*/data, outside of its folder: a crash loses nothing"):
         files_after_crash(program)
     assert (tmp_path / "data").read_text() == "1"
 

@@ -228,15 +228,14 @@ async def program():
 async def test_state(world):
     host = world.host("server", program)
     await trio.sleep(1)
-    host.crash()
+    host.restart()
 """
 
 
 @pytest.mark.slow
-def test_sim_strict_makes_a_failure_of_a_warning(tmp_path: Path) -> None:
-    assert "1 passed, 1 warning" in run_test_file(tmp_path, KEEPS_STATE, "-W", "default")
-    said = run_test_file(tmp_path, KEEPS_STATE, "-W", "default", "--sim-strict")
-    assert "1 failed" in said and "test_suite.NOTES" in said and "--sim-seed 1 --sim-strict" in said
+def test_state_that_survives_a_restart_fails_a_test_by_default(tmp_path: Path) -> None:
+    said = run_test_file(tmp_path, KEEPS_STATE)
+    assert "1 failed" in said and 'world.declare_harmless("test_suite.NOTES")' in said, said
 
 
 IGNORED = """

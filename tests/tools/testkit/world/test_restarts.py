@@ -197,7 +197,7 @@ def test_state_in_a_closure_or_a_thread_local_is_named(change, name) -> None:
         change()
 
     with pytest.raises(NotSimulated, match=f"keeps in [^,]*{name} is still there"):
-        files_after_restart(program, strict=True)
+        files_after_restart(program)
 
 
 @pytest.mark.parametrize("before", [False, True])
@@ -231,7 +231,7 @@ def test_an_unsafe_setting_of_sqlite_is_named(name, setting, factory) -> None:
             db.executescript(f"ATTACH 'other' AS other; PRAGMA {name}.{setting}; CREATE TABLE {name}.t AS SELECT 1")
             db.executescript("INSERT INTO t VALUES (2)")
 
-    with pytest.warns(UserWarning, match=f"the database {name} with {setting}: a real crash"):
+    with pytest.raises(NotSimulated, match=f"the database {name} with {setting}: a real crash"):
         files_after_crash(program)
 
 
@@ -336,5 +336,5 @@ def test_bytecode_of_a_late_import_is_no_write_of_the_program(tmp_path, monkeypa
     (tmp_path / "late.py").touch()
     monkeypatch.setattr(sys, "pycache_prefix", str(tmp_path / "cache"))
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    files_after_restart(program, strict=True)
+    files_after_restart(program)
     assert list((tmp_path / "cache").rglob("late.*.pyc"))

@@ -80,6 +80,8 @@ class WorldDisks:
 
     is_strict: Callable[[], bool]
     hosts: dict[str, HostFiles] = field(default_factory=dict)
+    harmless: set[str] = field(default_factory=set)
+    """The variables and files that the test has named in `World.declare_harmless`."""
     folder: str | None = None
     """The real directory that contains the hosts' folders."""
     sweep: CrashSweeper | None = None
@@ -103,22 +105,34 @@ class HostFiles:
         self.handles = OpenHandles()
         self.crash_points = CrashPoints(self)
 
-    def warn(self, doubts: Iterable[FidelityWarning]) -> None:
+    def check_survivors(self) -> None:
+        """Report what the host's next programs would find, although a real restart could lose it. See `warn`."""
+        __tracebackhide__ = True
+        seen, harmless = self.fidelity_warnings, self.disks.harmless
+        self.warn([*seen.of_surviving_files(self.name, harmless), *seen.of_variables(self.name, harmless)])
+
+    def warn(self, doubts: Iterable[FidelityWarning], *, may_fail: bool = True) -> None:
         """Report `doubts`, the reasons why the test may pass although the real program would fail.
 
-        In a strict world the first one raises `NotSimulated`. Otherwise each becomes a Python warning.
+        A strict world raises `NotSimulated` if `may_fail`. Otherwise they become a Python warning.
         """
         __tracebackhide__ = True
-        for text, is_about_memory in doubts:
-            if self.disks.is_strict():
-                error = NotSimulated(text)
-                error._is_doubt, error._is_about_memory = True, is_about_memory
-                if active.world is self.system.simulation:  # the test may catch it
-                    self.system.simulation.fail(error)
-                raise error
-            if self.disks.sweep is not None:
-                self.disks.sweep.gaps.add("the loss of what its warnings name")
-            warnings.warn(text, stacklevel=3)
+        if not (doubts := list(doubts)):
+            return
+        text, sweep = "; ".join(doubt.text for doubt in doubts), self.disks.sweep
+        names = ", ".join(dict.fromkeys(f'"{name}"' for doubt in doubts for name in doubt.names))
+        # `check_crashes` has no `world`. The advice stays in the first line, which is all that a sweep's report shows.
+        if not (sweep is not None and sweep.owns_last_cut):
+            text += f". If the test does not rely on that, begin it with: world.declare_harmless({names})"
+        if may_fail and self.disks.is_strict():
+            error = NotSimulated(text)
+            error._is_doubt, error._is_about_memory = True, any(doubt.is_about_memory for doubt in doubts)
+            if active.world is self.system.simulation:  # the test may catch it
+                self.system.simulation.fail(error)
+            raise error
+        if sweep is not None:
+            sweep.gaps.add("the loss of what its warnings name")
+        warnings.warn(text, stacklevel=4)
 
 
 def current_host_files_or_none() -> HostFiles | None:

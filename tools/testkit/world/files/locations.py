@@ -85,14 +85,9 @@ def _path_if_outside_host_folder(host: HostFiles, place: FileLocation) -> str | 
 def note_temporary_file(host: HostFiles, place: FileLocation) -> None:
     """Track the newly created `place` as a temporary file, which a crash removes.
 
-    This applies only in a strict sweep, and only if `tempfile` has created it outside of the hosts' folders.
+    This applies only in a strict world, and only if `tempfile` has created it outside of the hosts' folders.
     """
-    if (
-        host.disks.sweep is None
-        or not host.disks.is_strict()
-        or place.folder is not None
-        or not _path_if_outside_host_folder(host, place)
-    ):
+    if not host.disks.is_strict() or place.folder is not None or not _path_if_outside_host_folder(host, place):
         return
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and str(frame.f_globals.get("__package__")).startswith(SIMULATOR_PACKAGE):
@@ -103,12 +98,27 @@ def note_temporary_file(host: HostFiles, place: FileLocation) -> None:
 
 def note_written(host: HostFiles, place: FileLocation) -> None:
     """Record that code on `host` has created or changed the file at `place`, in order to warn if that is outside of its
-    folder."""
+    folder. The files of `logging` do not count."""
     if (path := _path_if_outside_host_folder(host, place)) is not None:
+        if _is_called_by_logging():
+            return
         _note_if_written_by_other_host(host, path)
         host.fidelity_warnings.written[path] = host.fidelity_warnings.not_yet_reported[path] = None
     elif host.disk is None and (run := host.disks.sweep) is not None:
         run.changed_paths.of_the_test.add(place.path)
+
+
+def _is_called_by_logging() -> bool:
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_globals.get("__package__") != "logging":
+        frame = frame.f_back
+    return frame is not None
+
+
+def note_log_file(host: HostFiles, fd: int) -> None:
+    """Record that a logging handler of `host` writes to `fd`, whose file therefore holds no data."""
+    if (path := _path_if_outside_host_folder(host, locate_file(host, fd))) is not None:
+        host.fidelity_warnings.forget_written(path)
 
 
 def note_removed(host: HostFiles, place: FileLocation) -> None:
@@ -121,8 +131,7 @@ def note_removed(host: HostFiles, place: FileLocation) -> None:
         and (path := _path_if_outside_host_folder(host, place)) is not None
     ):
         if path in host.fidelity_warnings.written:
-            del host.fidelity_warnings.written[path]
-            host.fidelity_warnings.not_yet_reported.pop(path, None)
+            host.fidelity_warnings.forget_written(path)
         else:
             note_written(host, place)
 
