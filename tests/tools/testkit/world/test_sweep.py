@@ -50,11 +50,12 @@ def test_each_file_call_statement_and_send_is_a_point() -> None:
         *("in open", "in write", "in fsync", "in chmod", "in replace", "after its file call"),
         *("before a send", "after a send", "after a send"),
         *("in execute of SQLite", "in commit of SQLite", "after its file call"),
+        "after `host.run` has returned with unsynced changes",
     ]
     assert (
         run_sweep(once, program)
         .summary()
-        .startswith("12 of 12 points of a, 32 disk states; not tried: points inside SQLite")
+        .startswith("13 of 13 points of a, 35 disk states; not tried: points inside SQLite")
     )
 
 
@@ -85,7 +86,7 @@ def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, endi
     assert sweep.causes()[0].run.added_faults == ("crash" not in ending)
     run = min((run for run, _ in sweep.failures if run.added_faults), key=SweepRun.size)
     assert run.struck[0].where.startswith(" after its file call")
-    assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending and how != "run")
+    assert "add `host.crash()`" not in sweep.summary()
     assert parse_crash_points(str(run)).startswith("4:state")
     assert run_once(SweepRun((), [run.cuts[0]._replace(known=None)]), test).error, "its name repeats it"
 
@@ -100,9 +101,23 @@ def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> Non
             assert (host.folder / "note").exists()
 
     ((run, _),) = run_sweep(test, False).failures
-    assert "has returned without any sync" in next(run.explanation())
+    assert "has returned with unsynced changes" in next(run.explanation())
     assert run_once(SweepRun((), run.cuts), test, False).error, "its name repeats it"
     assert run_sweep(test, True).summary() == "3 of 3 points of a, all 5 disk states"
+
+
+def test_a_save_that_syncs_only_a_part_fails_although_the_test_has_no_power_cut() -> None:
+    def save():
+        with Path("note").open("wb") as file:
+            os.fsync(file)
+
+    async def test(world):
+        with suppress(HostCrashed):
+            await (host := world.host("a")).run(save)
+            assert (host.folder / "note").exists()
+
+    ((run, _),) = run_sweep(test).failures
+    assert "`await host.run(os.sync)`" in list(run.explanation())[-1]
 
 
 @pytest.mark.medium

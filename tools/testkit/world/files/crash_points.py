@@ -33,7 +33,7 @@ POINT_AFTER_SEND = "after a send"
 POINT_AFTER_FILE_CALL = "after its file call"
 POINTS_AROUND_SYNC = ("in fsync", "in fdatasync", "in sync", POINT_AFTER_FILE_CALL)
 """The names of the crash points at which the syncs that follow a rename may still be in progress, or come next."""
-POINT_AFTER_HOST_RUN_WITHOUT_SYNC = " after `host.run` has returned without any sync"
+POINT_AFTER_UNSYNCED_HOST_RUN = " after `host.run` has returned with unsynced changes"
 
 
 class _PendingCrash(NamedTuple):
@@ -62,6 +62,9 @@ class CrashPoints:
         self.has_sent = False
         self.changes = 0
         """The number of calls that could change the host's disk, including syncs and calls that then failed."""
+        self.has_changed_in_a_run = False
+        """Whether such a call was made during a `host.run` that has returned. A crash in there raises `HostCrashed`,
+        so unlike one after a server's reply, it does not show what the test expects of a success."""
         self.last_call: tuple[str, SourceLine | None] = "", None
         """The name and the source line of the latest file call of the host's programs."""
         self.where = ""
@@ -203,8 +206,8 @@ class CrashPoints:
         host, run = self._host, self._active_sweep()
         if run is None or run.struck or run.owns_last_cut or host.disk is None or host.system.root is None:
             return
-        if not host.disk.is_synced() and run.offer_crash(host, POINT_AFTER_HOST_RUN_WITHOUT_SYNC):
-            self._cut_from_outside(host.system.root, POINT_AFTER_HOST_RUN_WITHOUT_SYNC)
+        if not host.disk.is_synced() and run.offer_crash(host, POINT_AFTER_UNSYNCED_HOST_RUN):
+            self._cut_from_outside(host.system.root, POINT_AFTER_UNSYNCED_HOST_RUN)
 
     def _cut_from_outside(self, task: trio.lowlevel.Task, where: str) -> None:
         with suppress(HostDown):

@@ -28,8 +28,8 @@ from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import NAMED_CRASH_LOSSES
 from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskCrashStates
 from shardkv.tools.testkit.world.files.crash_points import (
-    POINT_AFTER_HOST_RUN_WITHOUT_SYNC,
     POINT_AFTER_SEND,
+    POINT_AFTER_UNSYNCED_HOST_RUN,
     POINTS_AROUND_SYNC,
 )
 from shardkv.tools.testkit.world.files.folder import HostFolder
@@ -371,7 +371,7 @@ class SweepRun(trio.abc.Instrument):
         return [
             at
             for at, one in enumerate(self.found, 1)
-            if one.where != POINT_AFTER_HOST_RUN_WITHOUT_SYNC or one is last[one.host]
+            if one.where != POINT_AFTER_UNSYNCED_HOST_RUN or one is last[one.host]
         ]
 
     def lose_files(self, host: HostFiles, disk: HostFolder, life: int) -> list[str]:
@@ -450,8 +450,9 @@ class SweepRun(trio.abc.Instrument):
             self._check_renames(host)
             if (
                 host.disk is not None
+                and host.crash_points.has_changed_in_a_run
                 and not host.disk.is_synced()
-                and last.get(host.name) != POINT_AFTER_HOST_RUN_WITHOUT_SYNC
+                and last.get(host.name) != POINT_AFTER_UNSYNCED_HOST_RUN
             ):
                 self.gaps.add(
                     f"whether the last changes of {host.name} are durable (they are not synced when the test ends: "
@@ -497,3 +498,5 @@ class SweepRun(trio.abc.Instrument):
             yield f"after the crash: {', '.join(crash.result) or 'all that was written is there'}"
             if crash.copy is not None and crash.copy.exists():
                 yield f"a copy of that folder: {crash.copy}"
+        if any(point.where == POINT_AFTER_UNSYNCED_HOST_RUN for point in self.struck):
+            yield "If these changes need not be durable, call `await host.run(os.sync)` before the test's checks."
