@@ -94,8 +94,22 @@ def test_the_points_inside_encrypted_data_are_the_same_in_each_run() -> None:
 
 
 @pytest.mark.medium
-def test_a_test_that_ends_during_each_pause_is_told_so() -> None:
-    assert "not tried: late replies" in run_sweep(ask, {}, 0, 1, kinds=["pause"]).summary()
+def test_a_test_that_ends_during_each_pause_fails_unless_the_sweep_is_a_sample() -> None:
+    assert "No late reply was tested" in run_sweep(ask, {}, 0, 1, kinds=["pause"]).problem
+    sample = run_sweep(ask, {}, 0, 1, kinds=["pause"], runs=1)
+    assert not sample.problem and "not tried: late replies" in sample.summary()
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_sweep_fails_if_no_marked_block_awaits_anything(backend) -> None:
+    async def program(world):
+        with world.cancellable():
+            pass
+
+    async def test(world):
+        await world.host("client", backend=backend).run(program, world)
+
+    assert "No cancellation was tested" in run_sweep(test, kinds=["cancel"]).problem
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])

@@ -71,6 +71,10 @@ UNCAUGHT_CRASH_HINT = (
 NONDETERMINISTIC_TEST_REMARK = (
     "some points at file calls or after a kill or pause, because the test differs from run to run"
 )
+NO_PAUSE_ENDED_MESSAGE = (
+    f"No late reply was tested: the test has ended during each pause, which takes {PAUSE_DURATION_S:g} s. Retry for "
+    f"longer, or put `await trio.sleep({PAUSE_DURATION_S + 5:g})` before its checks, or remove 'pause' from `kinds`."
+)
 NO_POINT_REASONS = {
     "crash": "no program sends anything, or changes a file in its folder",
     "cancel": "no call inside of `with world.cancellable():` ran",
@@ -278,7 +282,7 @@ class Sweep:
         self.gaps |= first.gaps
         if any(reply is not None and not reply.is_set() for reply in first.replies.values()):
             self.gaps.add("pauses of a thread that syncs after a message that is never answered")
-        self.problem = _explain_no_points(first) or self._kinds_without_points(first)
+        self.problem = _explain_idle_blocks(first) or _explain_no_points(first) or self._kinds_without_points(first)
         if self.problem:
             return
         names = dict.fromkeys(self.hosts or [point.host for point in _points_without_fine_ones(first)])
@@ -308,6 +312,9 @@ class Sweep:
             self.gaps.add(UNTRIED_TEST_CRASH_ALONE_REMARK)
         if self._faults["pause"] and not self._outlasts_a_pause and not self.failures and not self._is_interrupted:
             self.gaps.add(f"late replies (the test never outlasts a pause, which takes {PAUSE_DURATION_S:g} s)")
+            # A sample may have missed the pauses that the test does outlast.
+            if not self._has_untried_points:
+                self.problem = self.problem or NO_PAUSE_ENDED_MESSAGE
 
     def _try_series(
         self, first: SweepRun, series: str, most: int | None, run_test: Callable[[SweepRun], RunOutcome]
@@ -636,6 +643,10 @@ class Sweep:
         return is_lower_limit and any(len(stage.chosen) < stage.found for stage in self._stages)
 
     @property
+    def _has_untried_points(self) -> bool:
+        return any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
+
+    @property
     def has_taken_shortcuts(self) -> bool:
         """Whether `takes_shortcuts` has left something out."""
         return not self.gaps.isdisjoint((HELD_RETRIES_REMARK, UNTRIED_TORN_FILES_REMARK))
@@ -656,9 +667,8 @@ class Sweep:
                 return f"no point was tried: the test is skipped before any {fault} of the sweep"
             return "no point was tried"  # `problem` says why
         points = ", and ".join(stage.text() for stage in self._stages)
-        has_untried = any(stage.waiting or len(stage.chosen) < stage.found for stage in self._stages)
         # More runs help only if the bound was reached, and the last one did not happen to finish the sweep.
-        is_out_of_runs = self._runs == self._run_budget() and has_untried
+        is_out_of_runs = self._runs == self._run_budget() and self._has_untried_points
         # An earlier stage can use up its runs, although the last one has some left.
         is_out_of_runs |= not self._stopped and any(stage.waiting for stage in self._stages)
         extent = "all " if self.is_exhaustive else ""
@@ -729,6 +739,16 @@ def _power_cuts_for_states(
 def _points_without_fine_ones(first: SweepRun) -> list[FaultPoint]:
     """Return the points of the first run without the fine ones, which add no host and no kind of fault."""
     return [*first.found, *first.points(FILE_CALL_POINT_SERIES)]
+
+
+def _explain_idle_blocks(first: SweepRun) -> str:
+    """Return an error message if the `first` run has marked blocks and none of them has waited, and otherwise ""."""
+    if not first.marked_lines or any(first.marked_lines.values()):
+        return ""
+    return (
+        f"No cancellation was tested: the marked block at {next(iter(first.marked_lines))} awaits nothing. "
+        "Await the call inside of `with world.cancellable():`, instead of only starting it there."
+    )
 
 
 def _explain_no_points(first: SweepRun) -> str:
