@@ -7,7 +7,7 @@ is one occasion on which a crash or a kill takes a host down.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import cycle, islice
 from math import inf
@@ -60,6 +60,8 @@ Always crashing at the first such send would never let an exchange get far.
 FSYNC_POINT_NAMES = ("in fsync", "in fdatasync")
 BREAK_AT_PACKET_PROBABILITY = 0.3
 """A random fault that waits for a packet breaks the connection of each packet with this probability."""
+MAX_DRAWS_FOR_A_FIRST_FAULT = 10_000
+"""How often a world's first random faults are drawn again while there is none among them."""
 
 CrashPointChooser = Callable[[str, float], float]
 """A function that takes the name and the weight of a crash point, and returns the probability of crashing there."""
@@ -75,6 +77,38 @@ class Fault(NamedTuple):
     host: str
     begin_s: float
     end_s: float
+
+
+@dataclass
+class FaultPeriod:
+    """What one call of `World.inject_faults` has done until it ended or was cancelled."""
+
+    every_s: float
+    lasted_s: float
+    is_cancelled: bool
+    has_begun_a_fault: bool
+    lacked_connections: bool
+    """Whether all its kinds need a connection, and no host had made one yet."""
+
+
+def why_no_fault_was_tested(periods: Sequence[FaultPeriod]) -> str:
+    """Return an error message if the test itself has kept its random faults from having any effect, and otherwise "".
+
+    A seed whose first fault comes late, or whose faults miss all connections, is no mistake of the test.
+    """
+    if periods and all(period.lacked_connections for period in periods):
+        return (
+            "No fault was tested: `inject_faults` was to break connections, but no host had made one when it ended. "
+            "Run the clients at the same time, in a nursery."
+        )
+    if any(period.has_begun_a_fault for period in periods) or not any(period.is_cancelled for period in periods):
+        return ""
+    if sum(period.lasted_s / period.every_s for period in periods) >= 1:
+        return ""
+    return (
+        f"No fault was tested: `inject_faults` was cancelled after {sum(period.lasted_s for period in periods):.3f} s, "
+        "before its first fault. Keep the test busy until that call returns, or lower its `every_s`."
+    )
 
 
 def _crash(world: World, name: str, rng: Random) -> Callable[[], None]:
@@ -214,7 +248,8 @@ DEFAULT_FAULT_KINDS = tuple(FAULTS)
 change."""
 DISK_FAULTS: dict[str, FaultStarter] = {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
 FAULTS |= DISK_FAULTS
-FAULTS |= {kind: partial(_break_connections, kind) for kind in ("reset", "silent-links", "clogged-links")}
+KINDS_THAT_NEED_A_CONNECTION = ("reset", "silent-links", "clogged-links")
+FAULTS |= {kind: partial(_break_connections, kind) for kind in KINDS_THAT_NEED_A_CONNECTION}
 FAULTS |= {"unreachable": _unreachable, "dns-error": _dns_error}
 
 

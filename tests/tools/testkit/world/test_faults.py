@@ -379,3 +379,22 @@ def test_packets_obey_a_test_that_replaces_reaches(monkeypatch: pytest.MonkeyPat
             await ask(await trio.open_tcp_stream("a", 7))
 
     play(main)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_short_call_gets_a_fault_with_every_seed(overlap) -> None:
+    async def main(world: World) -> None:
+        world.host("a")
+        await world.inject_faults(0.5, overlap=overlap)
+
+    assert all(play(main, seed).faults for seed in range(5))
+
+
+def test_a_seed_whose_first_fault_comes_late_gets_only_a_remark() -> None:
+    async def main(world: World) -> None:
+        world.host("a")
+        with trio.move_on_after(6):
+            await world.inject_faults(60)
+
+    remarks = {remark for seed in range(12) for remark in play(main, seed)._remarks_on_faults()}
+    assert remarks == {"`inject_faults` has ended before the first fault of this seed"}

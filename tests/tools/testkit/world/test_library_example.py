@@ -148,9 +148,39 @@ def test_a_sweep_that_can_try_nothing_fails_with_one_line(tmp_path) -> None:
         assert line in report
 
 
-def test_random_faults_that_meet_no_connection_get_a_remark(tmp_path) -> None:
-    test = "async def test_it(world):\n    world.host('idle')\n    await world.inject_faults(60, kinds='reset')\n"
-    assert "test_it: the random faults reset have met no connection" in run_test_file(tmp_path, test)
+IDLE_FAULTS = """
+import pytest, trio
+
+async def test_never_connects(world):
+    world.host("idle")
+    await world.inject_faults(60, kinds="reset")
+
+async def test_other_kinds(world):
+    world.host("idle")
+    await world.inject_faults(60, kinds=["reset", "pause"], every_s=1, lasts_s=1)
+
+async def test_missed(world):
+    world.host("server", trio.serve_tcp, trio.aclose_forcefully, 7)
+    world.host("idle")
+    await (await trio.open_tcp_stream("server", 7)).aclose()
+    await world.inject_faults(60, hosts=["idle"], kinds="reset")
+
+@pytest.mark.sim_world(1)
+async def test_shrunk(world, nursery):
+    world.host("idle")
+    nursery.start_soon(world.inject_faults, 60)
+
+async def test_cancelled(world, nursery):
+    world.host("idle")
+    nursery.start_soon(world.inject_faults, 60)
+"""
+
+
+def test_random_faults_that_the_test_keeps_from_striking_fail_it(tmp_path) -> None:
+    report = run_test_file(tmp_path, IDLE_FAULTS, "--tb=line", others=True)
+    assert "2 failed, 3 passed" in report, report
+    assert "no host had made one when it ended" in report and "was cancelled after 0.000 s" in report
+    assert "test_missed: the random faults reset have met no connection" in report and "other_kinds" not in report
 
 
 UNHANDLED = """
