@@ -7,6 +7,9 @@ from shardkv.testing import CounterModel, History, HistoryBroken, LockModel, Mod
 pytestmark = pytest.mark.virtual
 
 
+NO_KEY = ("get", None, {"result": "no key"})
+
+
 def recorded(*steps):
     """Each step is a name, an argument, and the arguments of `end`."""
     history = History()
@@ -53,14 +56,14 @@ def test_a_result_that_would_be_ignored_is_an_error(model, steps, why):
     ("model", "steps"),
     [
         (None, [("set", b"one", {}), ("get", None, {"value": b"one"})]),
-        (None, [("set", b"one", {"answer": True, "value": b"one"}), ("put", b"two", {"answer": "OK"})]),
+        (None, [NO_KEY, ("set", b"one", {"answer": True, "value": b"one"}), ("put", b"two", {"answer": "OK"})]),
         (None, [("put", b"one", {"version": 1, "answer": 1}), ("get", None, {"value": b"one", "answer": b"one"})]),
         (None, [("put", b"one", {"value": b""}), ("put", b"two", {"answer": "ok"}), ("delete", None, {"value": b""})]),
         (None, [("put", b"one", {}), ("put", b"two", {"answer": b"one"}), ("delete", None, {"value": b"two"})]),
         (None, [("put", b"one", {}), ("get", None, {"value": b"one", "answer": {"node": 2}})]),
         (LockModel(), [("acquire", None, {"version": 3})]),
         (RegisterModel(), [("write", 1, {"value": 0}), ("read", None, {"answer": 1, "version": 1})]),
-        (None, [("ping", None, {"result": "failed"})]),
+        (None, [NO_KEY, ("ping", None, {"result": "failed"})]),
         (RegisterModel(), [("write", [1], {"value": [1]}), ("read", None, {"value": [1], "answer": [1]})]),
         (CounterModel(), [("inc", None, {"answer": 1})]),
         (Anything(), [("look", None, {"version": 3})]),
@@ -68,6 +71,21 @@ def test_a_result_that_would_be_ignored_is_an_error(model, steps, why):
 )
 def test_a_history_with_extra_details_passes(model, steps):
     check_history(iter(recorded(*steps)), model)
+
+
+@pytest.mark.parametrize(
+    ("model", "steps", "why"),
+    [
+        (None, [], "it has no operations"),
+        (None, [("put", b"one", {"result": "maybe"}), ("get", None, {"result": "failed"})], "none has the result ok"),
+        (None, [("put", b"one", {}), ("set", b"two", {})], "none that is ok shows the state"),
+        (RegisterModel(), [("write", 1, {}), ("read", None, {})], "none that is ok shows the state"),
+        (Anything(), [("look", None, {"result": "maybe"})], "none has the result ok"),
+    ],
+)
+def test_a_history_that_cannot_be_wrong_is_an_error(model, steps, why):
+    with pytest.raises(ValueError, match=f"nothing to check .*{why}.*Record a last read"):
+        check_history(recorded(*steps), model)
 
 
 def test_a_broken_history_is_still_called_broken():
