@@ -136,9 +136,7 @@ def _normalize_op(op: Op, model: Model) -> Op:
 def _from_jepsen(events: EventConverter, model: Model) -> ParsedHistory:
     notes = _notes_on_unchecked_details(events.ops, model)
     if events.left_out:
-        notes.append(
-            f"not checked: the events of {_format_first_names(events.left_out)}, which are no operations of this model"
-        )
+        notes.append(f"not checked: the :info events of {_format_first_names(events.left_out)}, which end no operation")
     if events.unused:
         notes.append(f"fields that were not looked at: {_format_first_names(events.unused)}")
     return ParsedHistory(events.ops, notes)

@@ -94,12 +94,14 @@ class EventConverter:
         # Jepsen numbers its clients. A process with a name may be a client too, or something like a second nemesis.
         # If it has begun an operation, its :info must end that one.
         is_surely_client = isinstance(process, int) or client in self._running
-        # A nemesis logs :info without an :invoke, or names that the model lacks. Empty `ops` allow every name.
-        is_foreign = event["type"] == "info" or (ops and name not in ops)
-        if is_foreign and not is_surely_client:
+        # A nemesis logs :info without an :invoke. Any other event is a client's, and to skip it could hide an answer.
+        if event["type"] == "info" and not is_surely_client:
             self.left_out.add(client)
             return
-        name = check_operation_name(name, ops)
+        try:
+            name = check_operation_name(name, ops)
+        except BadHistory as error:
+            raise BadHistory(f"{error}: rename it, or remove its events if it is no client's operation") from None
         # Only an :ok has an answer that could be missed. On other events, such a field is only listed as unused.
         if event["type"] == "ok" and (ours := REFUSED_SHARDKV_OUTCOME_FIELDS.intersection(event)):
             raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")

@@ -139,8 +139,14 @@ def test_a_dequeue_of_jepsen_that_finds_nothing_is_an_answer():
 
 
 def test_what_is_left_out_is_named():
-    code, output = run(call("read", more=":shard 3") + call("setup", process=":admin"), *REGISTER)
-    assert code == 0 and "not checked: the events of admin" in output and "not looked at: shard" in output
+    code, output = run(call("read", more=":shard 3") + "{:process :admin :type :info :f :setup}", *REGISTER)
+    assert code == 0 and "not checked: the :info events of admin" in output and "not looked at: shard" in output
+
+
+@pytest.mark.parametrize(("process", "code"), [(":final", 2), (7, 2), (":nemesis", 0)])
+def test_only_the_nemesis_may_have_an_operation_that_the_model_lacks(process, code):
+    ended, output = run(call("read") + call("final-read", process=process), *REGISTER)
+    assert ended == code and ("not 'final-read': rename it" in output) == bool(code), output
 
 
 class Cell(Model):
