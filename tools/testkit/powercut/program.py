@@ -142,9 +142,8 @@ def format_paths(paths: Sequence[str]) -> str:
 def _describe_recreated_folders(folder: Path, root: Path) -> tuple[str, ...]:
     """Return a "not tried" remark if the program created folders that were left out of its copy `root`, or else ()."""
     paths = [path for path in skipped_folders(folder) if os.path.lexists(root / path)]
-    return (
-        (f"the old files in {format_paths(paths)}, which the program uses, but which were not copied",) if paths else ()
-    )
+    gap = f"the old files in {format_paths(paths)}, which the program uses, but which were not copied"
+    return (f"{gap} (move them away, or give the folder another name)",) if paths else ()
 
 
 def _describe_outside_writes(recording: Recording) -> tuple[str, ...]:
@@ -153,8 +152,8 @@ def _describe_outside_writes(recording: Recording) -> tuple[str, ...]:
     Only paths that still exist count, so temporary files and pipes are ignored.
     """
     paths = [path for path in recording.outside if Path(path).is_file() or Path(path).is_dir()]
-    gap = f"the loss of {format_paths(paths)}, which the program changed outside of its copy (use relative paths)"
-    return (gap,) if paths else ()
+    gap = f"the loss of {format_paths(paths)}, which the program changed outside of its copy"
+    return (f"{gap} (use relative paths, also for a log or a cache, or run it with `env HOME=.`)",) if paths else ()
 
 
 def _describe_unrecorded_changes(recording: Recording, root: Path) -> tuple[str, ...]:
@@ -172,7 +171,8 @@ def _describe_unrecorded_changes(recording: Recording, root: Path) -> tuple[str,
         return ()
     names = sorted({name for name, _ in disk.surviving_tree({}).entries.items() ^ real.entries.items()})
     wrong = [name for name in names if not name.endswith(MMAPPED_FILE_SUFFIXES)][:1]
-    return tuple(f"the changes of {name!r}, which ends up otherwise than the recording says" for name in wrong)
+    hint = "change it only with ordinary file calls, in processes that the program starts"
+    return tuple(f"the changes of {name!r}, which ends up otherwise than the recording says ({hint})" for name in wrong)
 
 
 def _check_without_power_cut(recorded: RecordedProgram, root: Path) -> None:

@@ -88,8 +88,13 @@ class TestWithStrace:
     def test_files_outside_of_the_copy_are_named_unless_they_are_temporary(self, folder: Path) -> None:
         program = 'echo >log; echo >/dev/null; cd "$0"; echo >>document; echo >a; mv a b; echo >c; rm c'
         code, output = run(folder, "--check", "true", "--", "sh", "-c", program, str(folder))
-        assert code == 0 and "(incomplete): none is wrong" in output, output
+        assert code == 3 and "(incomplete): none is wrong" in output and "this is no pass" in output, output
         assert f"not tried: the loss of '{folder}/b', '{folder}/document', which" in output
+
+    def test_a_temporary_file_elsewhere_and_a_cache_in_a_moved_home_pass(self, folder: Path) -> None:
+        program = 'echo >~/cache; echo >/dev/stderr; echo >"$0/c"; rm "$0/c"'
+        code, output = run(folder, "--check", "true", "--", "env", "HOME=.", "sh", "-c", program, str(folder))
+        assert code == 0 and "(all)" in output, output
 
     @pytest.mark.parametrize("change", ["rm document", "mv document a; rm a", "mkdir a b; rmdir b"])
     def test_a_folder_that_changes_outside_of_the_copy_is_named(self, folder: Path, change: str) -> None:
@@ -113,7 +118,8 @@ class TestWithStrace:
         for name in (".git/.inner", "a/.state", "__pycache__"):
             (folder / name).mkdir(parents=True)
         code, output = run(folder, "--check", "true", "--", "sh", "-c", f"mkdir -p {place}; echo >{place}/f")
-        assert code == 0 and "not copied: '.git', 'a/.state'\n" in output and extent in output, output
+        assert code == (0 if extent == "(all)" else 3), output
+        assert "not copied: '.git', 'a/.state'\n" in output and extent in output, output
 
     def test_what_cannot_be_tried_is_told_in_a_line(self, folder: Path) -> None:
         for check, program, code, text in (

@@ -147,4 +147,4 @@ def test_the_command_knows_what_was_printed_to_dev_stdout(root, monkeypatch):
 def test_the_command_names_a_change_that_its_recording_lacks(root, monkeypatch):
     monkeypatch.chdir(root)
     code, output = powercut("true", f": > new; {sys.executable} -IS -c 'import os; os.mknod(\"unseen\")'")
-    assert code == 0 and "not tried: the changes of 'unseen'" in output, output
+    assert code == 3 and "not tried: the changes of 'unseen'" in output, output
