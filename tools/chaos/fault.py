@@ -60,6 +60,7 @@ class ChaosFault:
     bulk: bool = False
     own: bool = False
     place: type[Place] | None = None
+    aims_at_leader: bool = False
 
     @property
     def needs_shardkv(self) -> bool:

@@ -20,7 +20,7 @@ from shardkv.tools.chaos.system import System
 from shardkv.tools.cluster.layout import Layout
 from shardkv.user_files import read_text
 
-PASSED, VIOLATION, NO_CONVERGENCE = "passed", "violation", "no convergence"
+PASSED, VIOLATION, NO_CONVERGENCE, INCOMPLETE = "passed", "violation", "no convergence", "incomplete"
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,8 @@ class ChaosPlan:
     seed: int = field(default_factory=lambda: secrets.randbelow(1 << 32))
     """Decides the order of the faults, and whom they hit."""
     faults: str | None = None
-    """The names of the faults, or of kinds of faults, separated by commas. None means all."""
+    """The names of the faults, or of kinds of faults, separated by commas. Each must strike, and the run goes on until
+    it has. None means all that are possible."""
     layout: Layout = field(default_factory=lambda: Layout(ctrl_peers=3, groups=2, replicas=3))
     clients: int = 8
     moves: bool = True
@@ -57,9 +58,10 @@ class ChaosOutcome:
 
     plan: ChaosPlan
     verdict: str = PASSED
-    """"passed", "violation" or "no convergence": the cluster did not recover from a fault."""
+    """"passed", "violation", "no convergence" (the cluster did not recover from a fault), or "incomplete" (nothing was
+    wrong, but something that the plan asks for was not tested)."""
     findings: list[str] = field(default_factory=list)
-    """What is wrong, one line each."""
+    """What is wrong, or else what was not tested, one line each."""
     skipped: dict[str, str] = field(default_factory=dict)
     """The faults that are not possible here, and why."""
     tally: Tally = field(default_factory=Tally)

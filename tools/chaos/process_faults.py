@@ -377,7 +377,7 @@ async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
 PROCESS_FAULTS = [
     ChaosFault("kill-one", FaultKind.KILL, "kill -9 of one peer", kill_one),
     ChaosFault("kill-minority", FaultKind.KILL, "kill -9 of a minority of every group at once", kill_minority),
-    ChaosFault("kill-leader", FaultKind.KILL, "kill -9 of a group's leader", kill_leader),
+    ChaosFault("kill-leader", FaultKind.KILL, "kill -9 of a group's leader", kill_leader, aims_at_leader=True),
     ChaosFault("kill-all", FaultKind.KILL, "kill -9 of a whole group, or of everything", kill_all),
     ChaosFault(
         "leave-behind",
@@ -389,7 +389,14 @@ PROCESS_FAULTS = [
     ChaosFault(
         "old-copy", FaultKind.RESTART, "a follower is put back to a copy of its databases", roll_back_follower, own=True
     ),
-    ChaosFault("pause-leader", FaultKind.PAUSE, "SIGSTOP of a leader, then SIGCONT", pause_leader, last_s=(0.2, 1.5)),
+    ChaosFault(
+        "pause-leader",
+        FaultKind.PAUSE,
+        "SIGSTOP of a leader, then SIGCONT",
+        pause_leader,
+        last_s=(0.2, 1.5),
+        aims_at_leader=True,
+    ),
     ChaosFault("pause-some", FaultKind.PAUSE, "SIGSTOP of some or all peers of a group", pause_some, last_s=(0.2, 1.5)),
     ChaosFault(
         "clock-step", FaultKind.CLOCK, "wall clocks jump by seconds, an hour or a day, and back", clock_step, own=True

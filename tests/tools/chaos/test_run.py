@@ -48,13 +48,13 @@ def test_a_run_passes_and_leaves_a_report_and_no_cluster(tmp_path: Path) -> None
     sizes = ["--peers", "1", "--groups", "1", "--clients", "4"]
     words = [*sizes, "--cycles", "1", "--seed", "5", "--json", "--report", str(report)]
     struck = {"kill-leader", "partition-isolate", "slow-links", "narrow-links"}
-    done = CliRunner().invoke(cli, ["chaos", *words, "--faults", ",".join([*sorted(struck), "leave-join"])])
+    done = CliRunner().invoke(cli, ["chaos", *words, "--faults", ",".join(sorted(struck))])
     assert done.exit_code == 0, done.output
     found = json.loads(done.stdout)
     assert found["verdict"] == PASSED and found["acknowledged_writes"] > 0
     assert all(found["cycles"][name] >= 1 for name in struck)
     assert found["pairs"]["kill+partition"] >= 1
-    assert found["skipped"] == {"leave-join": "needs controllers and two shard groups"}
+    assert found["skipped"] == {}
     assert {**json.loads((report / "report.json").read_text()), "report": str(report)} == found
     with (report / "history.jsonl").open() as file:
         ops = list(read_history(file))
@@ -279,6 +279,7 @@ def test_reports_are_summed_and_one_that_failed_fails_them_all(tmp_path: Path) -
     ("words", "text"),
     [
         (["--faults", "no-such"], "there is no fault 'no-such'"),
+        (["--faults", "kill,leave-join", "--groups", "1"], "leave-join needs controllers and two shard groups"),
         (["--minutes", "1", "--cycles", "1"], "use either --minutes or --cycles"),
         (["--report", "."], "is not empty"),
         (["--sum", "."], "no report of a run that is over"),

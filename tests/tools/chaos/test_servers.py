@@ -19,14 +19,16 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from shardkv.tools.chaos import nemesis, run
 from shardkv.tools.chaos.arena import Arena
-from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, ChaosPlan
+from shardkv.tools.chaos.outcome import INCOMPLETE, PASSED, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.process_faults import rolling_restart
-from shardkv.tools.chaos.run import run_chaos
+from shardkv.tools.chaos.run import choose_faults, run_chaos
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call_user_function, load_system
 from shardkv.tools.cli.chaos import _print_outcome
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.processes import PACKAGE_IMPORT_ROOT, ProcessError
 from shardkv.tools.proxy import CUT
 from tests.tools.page_contents import PageContents
@@ -114,17 +116,55 @@ def test_a_server_that_keeps_its_promise_passes(tmp_path: Path) -> None:
     assert outcome.meter is not None and outcome.meter.acknowledged > 0
 
 
-class Apart(Small):
-    """Two servers that never talk to each other."""
+class Shared(Small):
+    """Two servers that never talk to each other, and whose clients all ask the first."""
 
     size = 2
+
+    def client(self, member: Member) -> SmallClient:
+        return SmallClient(self.members[0].proxy_port)
 
 
 @pytest.mark.process
 @pytest.mark.system
-def test_members_that_do_not_use_the_proxy_are_told_so(tmp_path: Path) -> None:
-    outcome = played(tmp_path, Apart, faults="partition-isolate", cycles=1)
-    assert "no member has reached another one at its proxy_port" in outcome.skipped["partition"]
+@pytest.mark.parametrize(("fault", "verdict"), [("partition-isolate", INCOMPLETE), ("partition-clients", PASSED)])
+def test_a_partition_of_members_that_do_not_use_the_proxy_is_no_pass(tmp_path: Path, fault: str, verdict: str) -> None:
+    outcome = played(tmp_path, Shared, faults=fault, cycles=1, clients=2)
+    assert (outcome.verdict, outcome.skipped) == (verdict, {}), outcome.findings
+    assert verdict == PASSED or "no member has reached another one at its proxy_port" in outcome.findings[0]
+
+
+@pytest.mark.parametrize(
+    ("system", "faults", "words"),
+    [
+        (Small, "kill-at-step", "kill-at-step is for peers of shardkv only"),
+        (Small, "kill,clock", "'clock' cannot be tested here: clock-step is for peers"),
+        (Shared, "pause-leader", "give your system a method `leader`"),
+    ],
+)
+def test_a_fault_that_is_asked_for_and_impossible_is_refused(tmp_path, system, faults, words) -> None:
+    with pytest.raises(ValueError, match=words):
+        played(tmp_path, system, faults=faults)
+
+
+def test_a_kind_needs_only_one_possible_fault_and_names_the_others() -> None:
+    choice = choose_faults(ChaosPlan(faults="partition", layout=Layout(groups=1)))
+    assert list(choice.skipped) == ["partition-controllers"] and choice.wanted == {"partition": choice.possible}
+    assert choose_faults(ChaosPlan(system=Shared, faults="kill,pause")).possible
+    assert choose_faults(ChaosPlan(system=Small, faults="kill-leader")).skipped == {}
+
+
+@pytest.mark.process
+@pytest.mark.system
+@pytest.mark.linux("shardkv chaos")
+def test_a_run_goes_on_for_each_fault_that_is_asked_for_and_is_no_pass_if_one_always_misses(tmp_path, monkeypatch):
+    monkeypatch.setattr(nemesis, "MAX_EXTRA_ATTEMPTS", 2)
+    words = ["--faults", "kill-minority,slow-links", "--minutes", "1e-9", "--report", str(tmp_path / "report")]
+    done = CliRunner().invoke(cli, ["chaos", "--system", f"{__name__}:Small", "--clients", "2", "--json", *words])
+    found = json.loads(done.stdout)
+    assert (done.exit_code, found["verdict"], found["cycles"]) == (3, INCOMPLETE, {"slow-links": 1})
+    (finding,) = found["findings"]
+    assert finding.startswith("kill-minority has missed in all 2 attempts: each group has fewer than three members")
 
 
 @pytest.mark.parametrize(
@@ -168,9 +208,29 @@ class BrokenLeader(Small):
 
 @pytest.mark.medium
 @pytest.mark.process
-def test_a_run_with_a_broken_leader_method_passes_and_says_that_it_found_none(tmp_path, monkeypatch, capsys):
+def test_a_run_with_a_broken_leader_method_is_no_pass(tmp_path, monkeypatch):
     monkeypatch.setattr(Arena.some_leader, "__defaults__", (0.5,))
+    monkeypatch.setattr(run, "RECOVERY_LIMIT_S", 0.5)
     outcome = played(tmp_path, BrokenLeader, faults="kill-leader", cycles=1, clients=1)
+    assert outcome.verdict == INCOMPLETE and "`leader` never named one" in outcome.findings[0]
+    assert "is_the_boss" in outcome._missing_leaders
+
+
+class LateLeader(Small):
+    """It has no leader until its member has been restarted."""
+
+    first_pid = None
+
+    async def leader(self, members: Sequence[Member]) -> Member | None:
+        self.first_pid = self.first_pid or members[0].process.pid()
+        return None if members[0].process.pid() == self.first_pid else members[0]
+
+
+@pytest.mark.medium
+@pytest.mark.process
+def test_a_run_whose_leader_is_only_late_passes_and_says_that_it_found_none(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(Arena.some_leader, "__defaults__", (0.5,))
+    outcome = played(tmp_path, LateLeader, faults="kill-leader", cycles=1, clients=1)
     assert (outcome.verdict, outcome.tally.faults, outcome.skipped) == (PASSED, {"kill-leader": 1}, {})
     said = "no leader was found in 1 of 1 attempt"
     assert said in PageContents((tmp_path / "report.html").read_text()).words
