@@ -45,7 +45,8 @@ def test_a_crash_releases_the_views_of_a_database():
         kept.append((txn, txn.get(b"key")))
         Path("note").write_text("read")
 
-    check_crashes(read, check=lambda: lmdb.open("database").close())
+    with pytest.warns(UserWarning, match="the action writes with LMDB"):
+        check_crashes(read, check=lambda: lmdb.open("database").close(), strict=False)
     assert {"released" in repr(view) for _, view in kept} == {True}
 
 

@@ -266,11 +266,13 @@ def test_each_statement_that_commits_is_a_point(send, counts) -> None:
         db.close()
 
     found = set()
-    summary = check_crashes(
-        lambda: using(send),
-        setup=lambda: using(lambda db: db.execute("CREATE TABLE t (x)")),
-        check=lambda: using(lambda db: found.update(*db.execute("SELECT count(*) FROM t"))),
-    )
+    with pytest.warns(UserWarning, match="the action writes with SQLite"):
+        summary = check_crashes(
+            lambda: using(send),
+            setup=lambda: using(lambda db: db.execute("CREATE TABLE t (x)")),
+            check=lambda: using(lambda db: found.update(*db.execute("SELECT count(*) FROM t"))),
+            strict=False,
+        )
     assert found == counts
     assert re.search("disk states; not tried: points inside SQLite, and the loss of its commits .*folder=", summary)
 

@@ -270,6 +270,36 @@ def test_lmdb_from_before_the_call_may_be_read_but_not_written(tmp_path) -> None
             sweep_of(lambda: db.begin(write=True).commit() or os.sync())
 
 
+def in_sqlite(sql, journal="DELETE"):
+    with closing(sqlite3.connect("db")) as db, db:
+        db.execute(f"PRAGMA journal_mode = {journal}")
+        db.execute("CREATE TABLE IF NOT EXISTS t (x)")
+        db.execute(sql).fetchall()
+
+
+def in_lmdb(*, write):
+    with lmdb.open("db") as db, db.begin(write=write) as txn:
+        txn.put(b"k", b"v") if write else txn.get(b"k")
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("read", "write"),
+    [
+        (partial(in_sqlite, "SELECT * FROM t"), partial(in_sqlite, "INSERT INTO t VALUES (1)")),
+        (partial(in_sqlite, "SELECT * FROM t", "WAL"), partial(in_sqlite, "CREATE TABLE u (x)", "WAL")),
+        (partial(in_lmdb, write=False), partial(in_lmdb, write=True)),
+    ],
+)
+def test_a_database_may_be_read_but_not_written(read, write) -> None:
+    def sweep(use):
+        return check_crashes(lambda: (use(), NOTE.write_text("new")), setup=read, check=lambda: not NOTE.is_dir())
+
+    assert "not tried" not in sweep(read)
+    with pytest.raises(NotSimulated, match=r"the action writes with .*folder=tmp_path.*strict=False"):
+        sweep(write)
+
+
 def save_of(source, **variables):
     """The function `save` of a module with this text."""
     (file := Path(tempfile.gettempdir(), "models.py")).write_text(source)

@@ -26,6 +26,10 @@ SQL_LITERAL_OR_COMMENT_PATTERN = re.compile(r"""(['"`]).*?\1|\[.*?\]|--[^\n]*|/\
 SQLITE_TEMP_DATABASE_INDEX = 1
 """SQLite's index of the database that holds temporary tables."""
 SQLITE_EXECUTE_METHODS = ("execute", "executemany", "executescript")
+UNTRIED_COMMITS_REMARKS = {
+    database: f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"
+    for database in ("SQLite", "LMDB")
+}
 Method = Callable[..., Any]
 
 
@@ -259,17 +263,30 @@ def _wrap_method(database: str, cls: type, name: str) -> Method:
         # error.
         has_statement = name in ("execute", "executemany") and args[1:]
         crash_points.log_call(f"{database}: {_shorten_sql(args[1]) if has_statement else call}")
-        # A database writes its files in C, unseen by the simulated disk. The summary must admit that gap.
-        if host.disk.has_databases:
-            crash_points.note_uncovered_calls(
-                f"points inside {database}, and the loss of its commits (use `check_crashes(..., folder=)`)"
-            )
         # A database cannot be closed while it calls back.
         may_crash_inside = crash_points.is_swept and not crash_points.callbacks
         run = in_parts.get(name, _run_without_crash_points) if may_crash_inside else _run_without_crash_points
-        return run(crash_points, real, *args, **options)
+        with _note_gap_if_written(host, database):
+            return run(crash_points, real, *args, **options)
 
     return method
+
+
+@contextmanager
+def _note_gap_if_written(host: HostFiles, database: str) -> Iterator[None]:
+    """Let a sweep's summary admit the gap if the block changes a database's files, which the simulated disk does not
+    see. A database that is only read has nothing to lose."""
+    __tracebackhide__ = True
+    run, disk, gap = host.disks.sweep, host.disk, UNTRIED_COMMITS_REMARKS[database]
+    if run is None or disk is None or gap in run.gaps or not run.has_points_now(host):
+        yield
+        return
+    before = disk.database_hashes()
+    try:
+        yield
+    finally:
+        if disk.database_hashes() != before:
+            host.crash_points.note_uncovered_calls(gap)
 
 
 def _methods_to_patch() -> Iterator[tuple[str, type, str]]:

@@ -201,6 +201,14 @@ class HostFolder:
         """Whether an SQLite or LMDB database has been opened in this folder."""
         return bool(self._databases)
 
+    def database_hashes(self) -> dict[str, int]:
+        """Return a hash of each database file that has contents. Lock files are left out, since a reader changes
+        them."""
+        with unpatched():
+            paths = [path for path in self._databases if not path.endswith(("-shm", "lock.mdb", "-lock"))]
+            paths = [path for path in paths if (self.path / path).is_file() and (self.path / path).stat().st_size]
+        return {path: self._hash(path) for path in paths}
+
     def unsynced_folder(self, path: str) -> str:
         """Return a parent directory of `path` whose own entry is not durable yet, or "" if there is none."""
         for above in list(map(str, Path(path).parents))[:-1]:
