@@ -45,7 +45,12 @@ from shardkv.tools.testkit.check_crashes.strace_parser import (
 from shardkv.tools.testkit.powercut.disk import BEGIN, ProgramOutputMark
 from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES
 from shardkv.tools.testkit.powercut.syscalls import BadTrace
-from shardkv.tools.testkit.world.in_process_check import USE_STRICT_FALSE_HINT, CleanExit, takes_returned_flag
+from shardkv.tools.testkit.world.in_process_check import (
+    CATCH_EXIT_HINT,
+    USE_STRICT_FALSE_HINT,
+    CleanExit,
+    takes_returned_flag,
+)
 
 MAX_TRACED_CHECKS = 10
 """The maximum number of checks that run under strace. Tracing stops as soon as a check has looked at the folder."""
@@ -183,8 +188,8 @@ class CrashTest:
     def _check(self, promised: AcknowledgedProgress, values: list[object]) -> list[int | str]:
         """Run the user's recovery, if any, and then the check. This is called inside the fork.
 
-        Return the indexes of the variables that the check has changed, followed by a remark if it ended with
-        `sys.exit(0)`.
+        Return the indexes of the variables that the check has changed, followed by a doubt if `sys.exit(0)` has cut
+        it short.
         """
         self._inherited.clear_caches()
         if self.recover:
@@ -195,7 +200,8 @@ class CrashTest:
             raise AssertionError("the check returned False")
         if not isinstance(result, bool | CleanExit | None):
             raise Misuse(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
-        return [*self._inherited.changed(was), *([result.remark] if isinstance(result, CleanExit) else [])]
+        doubts = [result.doubt] if isinstance(result, CleanExit) and result.doubt else []
+        return [*self._inherited.changed(was), *doubts]
 
     # --- in the test
     # -----------------------------------------------------------------------------------------------------
@@ -368,7 +374,9 @@ class CrashTest:
             self._warn_or_refuse(
                 f"the check did not open {name!r}, so a cache may have answered. Make new objects in it"
             )
-        return (["the check opened no file that the action wrote"] if is_unread else []) + sorted(self._exits)
+        for doubt in () if has_failed else sorted(self._exits):
+            self._warn_or_refuse(f"{doubt}. {CATCH_EXIT_HINT}")
+        return ["the check opened no file that the action wrote"] if is_unread else []
 
     def _flag_changed_variables(self, changed: list[int]) -> None:
         __tracebackhide__ = True

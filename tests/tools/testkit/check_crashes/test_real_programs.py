@@ -13,8 +13,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
 from shardkv.testing import NotSimulated, check_crashes
+from shardkv.tools.testkit.check_crashes.functions import call_user_function
 from shardkv.tools.testkit.check_crashes.strace_parser import TraceParser
 from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, save_and_load_case
 
@@ -58,9 +60,66 @@ def test_exit_code_zero_ends_only_its_function(sweep, folder, has_folder):
 
     options = {"folder": folder if has_folder else None, "runs": 100}
     summary = sweep(*save_and_load_case(save)[:2], check, **options)
-    assert f"the check ended with sys.exit(0) at test_real_programs.py:{check.__code__.co_firstlineno + 2}" in summary
+    assert "exit" not in summary
     with pytest.raises(AssertionError, match="after a power cut"):
         sweep(lambda: save(OLD), lambda: (overwrite(NEW), sys.exit(0)), check, **options)
+
+
+def verify():
+    sys.exit(0 if read() in (OLD, NEW) else 1)
+
+
+def asserts_afterwards():
+    verify()
+    assert read() == NEW
+
+
+def verifies_each():
+    for _ in "ab":
+        verify()
+
+
+def verifies_last(returned=True):
+    with Path(os.devnull).open():
+        if returned:
+            verify()
+        else:
+            read()
+
+
+async def awaits_last():
+    async def main():
+        verify()
+
+    await main()
+
+
+@pytest.mark.parametrize(
+    ("check", "cut_short_in"),
+    [
+        (asserts_afterwards, "asserts_afterwards"),
+        (lambda: asserts_afterwards(), "asserts_afterwards"),
+        (lambda: verify() == 1, "<lambda>"),
+        (verifies_each, "verifies_each"),
+        (lambda: verify(), None),
+        (verifies_last, None),
+        (lambda: trio.run(awaits_last), None),
+    ],
+)
+def test_an_exit_is_a_doubt_only_if_it_skips_code(tmp_path, monkeypatch, check, cut_short_in):
+    monkeypatch.chdir(tmp_path)
+    Path("f").write_text(OLD)
+    line = call_user_function(None, check).cut_short
+    assert (line and line.code.co_name) == cut_short_in
+
+
+@pytest.mark.parametrize("has_folder", [True, False])
+def test_a_check_that_an_exit_cuts_short_is_refused(sweep, folder, has_folder):
+    case, options = save_and_load_case(partial(put, "f"))[:2], {"folder": folder if has_folder else None, "runs": 2}
+    with pytest.raises(NotSimulated, match=r"\(asserts_afterwards\) has ended the check.*pytest.raises.*strict=False"):
+        sweep(*case, asserts_afterwards, **options)
+    with pytest.warns(UserWarning, match="the rest of the check did not run"):
+        sweep(*case, asserts_afterwards, strict=False, **options)
 
 
 def test_other_exit_codes_fail_and_a_fork_of_the_program_really_exits(sweep):
