@@ -387,13 +387,12 @@ class CrashTest:
                 self._warn_or_refuse(
                     f"the check uses `{variable.name}`, which setup or the action has changed in another process, so the "
                     "check sees the old value. Make new objects in the check; pass it values with `action(acknowledge)` and "
-                    "`check(returned, acknowledged)`",
-                    is_certain=variable.is_near,
+                    "`check(returned, acknowledged)`"
                 )
 
-    def _warn_or_refuse(self, text: str, *, is_certain: bool = True) -> None:
+    def _warn_or_refuse(self, text: str) -> None:
         __tracebackhide__ = True
-        if self.strict and is_certain:
+        if self.strict:
             raise refusal_error(f"{text}. {USE_STRICT_FALSE_HINT}")
         self.warnings[text] = None
 

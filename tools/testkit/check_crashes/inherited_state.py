@@ -25,8 +25,6 @@ class InheritedVariable(NamedTuple):
     is_direct: bool = True
     """False for a global that only a function called by the check uses. Such a global may belong to the tested program,
     and a real restart would reset it too."""
-    is_near: bool = True
-    """False if the function that uses this global is in a different module from the check."""
 
 
 class InheritedState(ModuleStateWatcher):
@@ -101,10 +99,7 @@ class InheritedState(ModuleStateWatcher):
         found = [
             *(by._replace(name=name, read=partial(_cell_contents, cell)) for name, cell in cells),
             *(by._replace(name=name, read=partial(defaults.get, name)) for name in defaults),
-            *(
-                InheritedVariable(name, partial(space.get, name), is_direct, space is self._check_globals)
-                for name in sorted(names.variables)
-            ),
+            *(InheritedVariable(name, partial(space.get, name), is_direct) for name in sorted(names.variables)),
         ]
         if type(method := by.read()) is FunctionType and "self" in code.co_varnames[:1]:
             found.append(by._replace(name="self", read=partial(space.get, method.__qualname__.partition(".")[0])))

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from unittest import mock
 
 import pytest
@@ -132,7 +132,9 @@ def by_a_helper():
 
 def ways_to_remember():
     done, model, event, spy = [], Model(), threading.Event(), mock.Mock()
+    in_another_module = FunctionType(by_a_helper.__code__, {"__name__": "ledger", "DONE": done, "read": read})
     return {
+        "module": (done.append, lambda: in_another_module() is True),
         "closure": (done.append, lambda: all(read() == one for one in done)),
         "default": (done.append, lambda done=done: not done or bool(read())),
         "partial": (done.append, functools.partial(lambda one: not one or bool(read()), done)),
