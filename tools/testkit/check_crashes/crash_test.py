@@ -92,6 +92,8 @@ class RecordedRun:
     ending: str = ""
     """How the run has ended after an injected fault. Empty if the function returned normally, or hung."""
     hang: ForkFailure | None = None
+    has_server: bool = False
+    """Whether `setup` has left a child process, such as a server that the action uses."""
 
     @property
     def parser(self) -> TraceParser:
@@ -151,8 +153,9 @@ class CrashTest:
     ) -> list[object]:
         """Run `setup` and the action, or else the recovery, depending on `who`. This is called inside the fork.
 
-        Return five items: which of the check's variables the run has changed, what it raised after a fault, what could
-        not be tested, the times of the files after `setup`, and remarks on the buffered writes that were not tried.
+        Return six items: which of the check's variables the run has changed, what it raised after a fault, what could
+        not be tested, the times of the files after `setup`, remarks on the buffered writes that were not tried, and
+        whether `setup` has left a child process.
         """
         self._inherited.clear_caches()
         function, changed, times = partial(call_user_function, self.runner, self.recover or self.action), [], {}
@@ -168,6 +171,7 @@ class CrashTest:
                 else []
             )
             function = partial(call_user_function, self.runner, self.action, *arguments)
+        has_server = _has_child_process()
         handle.mark(FAULTS_BEGIN_MARK)
         if names_lines:
             start_marking_source_lines(
@@ -183,7 +187,7 @@ class CrashTest:
                 handle.mark(RETURNED_MARK)
             changed += self._inherited.changed(self._inherited.initial_fingerprints)
             gaps += ["what threads do after the action returns (join them in it)"] if has_busy_threads() else []
-        return [changed, raised, gaps, times, injector.coverage_gaps() if injector else []]
+        return [changed, raised, gaps, times, injector.coverage_gaps() if injector else [], has_server]
 
     def _check(self, promised: AcknowledgedProgress, values: list[object]) -> list[int | str]:
         """Run the user's recovery, if any, and then the check. This is called inside the fork.
@@ -287,7 +291,7 @@ class CrashTest:
             who, start, PowerCutReplay(parser, start.promised, set()).advance_to(len(parser.steps)), values, injector
         )
         if not isinstance(result, ForkFailure):
-            run.changed, raised, gaps, run.times, run.limit_remarks = result
+            run.changed, raised, gaps, run.times, run.limit_remarks, run.has_server = result
             run.ending, run.gaps = raised and f"raise {raised}", {*gaps, *(injector.gaps if injector else ())}
         elif result.cause == CAUSE_TIMEOUT:
             run.hang = result._replace(title=f"{'the action' if who == ACTION_LABEL else who} hangs: {result.title}")
@@ -295,6 +299,12 @@ class CrashTest:
             run.ending = "the process ends"
         if self.forks.has_killed_children and who == ACTION_LABEL:
             run.gaps.add("what child processes do after the action returns (wait for them in it)")
+            # A server is meant to run on, and a fault may keep a correct action from waiting.
+            if not run.has_server and not (injector and injector.fault):
+                self._warn_or_refuse(
+                    "a child process still runs when the action returns, so its later writes get no faults. "
+                    "Wait for it in the action, or start it in `setup` if it is a server"
+                )
         return run
 
     def _run_traced(
@@ -413,6 +423,13 @@ def _error_without_a_fault(who: str, failure: ForkFailure, injector: Injector | 
     if injector and failure.side_effect:
         error.add_note(f"{failure.side_effect}.")
     return error
+
+
+def _has_child_process() -> bool:
+    with suppress(ChildProcessError):
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # type: ignore[attr-defined, unused-ignore]
+        return True
+    return False
 
 
 def _acknowledge(mark: MarkWriter, value: object) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import ctypes
 import functools
+import multiprocessing.forkserver
 import os
 import re
 import signal
@@ -290,7 +291,10 @@ def test_daemons_and_busy_threads_end_with_the_action(sweep):
         threading.Thread(target=busy).start()
         good(str(daemon.pid))
 
-    assert "one order" in sweep(None, action, lambda: not Path("/proc", read(), "exe").exists(), runs=1)
+    with pytest.warns(UserWarning, match="a child process still runs"):
+        assert "one order" in sweep(
+            None, action, lambda: not Path("/proc", read(), "exe").exists(), runs=1, strict=False
+        )
 
 
 async def on_trio(text):
@@ -383,13 +387,27 @@ def test_a_thread_that_has_work_left_is_not_tried(sweep):
         assert "not tried" not in sweep(*save_and_load_case(save), runs=1)
 
 
-@pytest.mark.parametrize("runs_on", [False, True])
-def test_a_child_process_that_still_runs_is_not_tried(sweep, runs_on):
-    script = ": >f" + "; (sleep 300; : >g) &" * runs_on
-    summary = sweep(
-        None, lambda: subprocess.check_call(["sh", "-c", script]), lambda: Path("f").open("a").close(), runs=1
-    )
-    assert ("not tried: what child processes do" in summary) == runs_on
+def in_shell(script):
+    return partial(subprocess.check_call, ["sh", "-c", script])
+
+
+def test_a_child_process_that_outlives_the_action_is_refused_unless_setup_has_started_it(sweep):
+    def start_server():
+        DONE.append(subprocess.Popen(["sleep", "300"]))
+
+    sweep = partial(sweep, check=lambda: Path("f").open("a").close(), runs=1)
+    assert "not tried" not in sweep(None, in_shell(": >f"))
+    with refused("a child process still runs.*Wait for it"):
+        sweep(in_shell("true"), in_shell(": >f; (sleep 300; : >g) &"))
+    assert "not tried: what child processes do" in sweep(start_server, in_shell(": >f"))
+
+
+def test_the_fork_server_of_multiprocessing_is_no_child_to_wait_for(sweep):
+    def action():
+        multiprocessing.forkserver.ForkServer().ensure_running()
+        Path("f").touch()
+
+    assert "child processes" not in sweep(None, action, lambda: Path("f").open("a").close(), runs=1)
 
 
 def test_swapped_arguments_of_the_check_are_an_error(sweep):
