@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from shardkv.tools.testkit.check_crashes.folder import Tree, TreeEntry
 from shardkv.tools.testkit.check_crashes.strace_parser import ACKNOWLEDGED_MARK, FAULTS_BEGIN_MARK, TraceParser
 from shardkv.tools.testkit.powercut import disk as tape
-from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK, TOO_MANY_STATES_REMARK
+from shardkv.tools.testkit.powercut.rules import TOO_MANY_STATES_REMARK
 from shardkv.tools.testkit.world.disk.call_log import CallLog
 from shardkv.tools.testkit.world.disk.model import (
     MAX_PAGE_VERSIONS_IN_SWEEP,
@@ -105,7 +105,6 @@ class PowerCutReplay:
         self._when.setdefault((step.call, step.moment), len(self._when))
         if self._is_ready and begins and not isinstance(action, tape.Sync | tape.Chmod):
             self.has_changed |= _begins_file_change(step)
-            self._gaps.update([ONE_SIDED_RENAME_REMARK] if self._names.unsynced_targets else [])
         match action:
             case tape.NewNode(node, True, _, mode) if begins:
                 self._nodes[node] = Directory()

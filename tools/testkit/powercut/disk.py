@@ -30,7 +30,6 @@ from shardkv.tools.testkit.powercut.rules import (
     TOO_MANY_STATES_REMARK,
     calls_made_durable,
     lengths_to_try,
-    rename_dirs_still_needing_sync,
 )
 
 ROOT_NODE = 0
@@ -97,6 +96,11 @@ class NameChanges:
     names: tuple[tuple[str, int | None], ...]
     other: int | None = None
     """For a rename between two directories: the other one, whose names change in the same call."""
+
+    @property
+    def moves_away(self) -> bool:
+        """Whether `directory` is the source of a rename between two directories."""
+        return self.other is not None and self.names[-1][1] is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,9 +302,6 @@ class Disk:
         self.directories: dict[int, Directory] = {ROOT_NODE: Directory()}
         self.links: dict[int, str] = {}
         self.gaps: set[str] = set()
-        self.unsynced_targets: set[int] = set()
-        """The directories that received a rename whose source directory has been synced, but that are not synced
-        themselves."""
         self._running: dict[int, Action] = {}
         self._covered: dict[int, frozenset[int]] = {}
 
@@ -389,9 +390,9 @@ class Disk:
             file.sizes = file.sizes[upto:]
 
     def _make_names_durable(self, node: int, concurrent: frozenset[int], call: int) -> None:
-        synced = {at: names for at, names in self.directories[node].pending if at < call and at not in concurrent}
-        targets = (one.other for one in synced.values() if one.other is not None and one.names[-1][1] is None)
-        self.unsynced_targets = rename_dirs_still_needing_sync(self.unsynced_targets, node, targets)
+        # A rename between two directories needs a sync of its target.
+        pending = [at for at, names in self.directories[node].pending if not names.moves_away]
+        synced = {at for at in pending if at < call and at not in concurrent}
         about: dict[int, set[tuple[int, str]]] = {}
         for directory in self.directories.values():
             for at, names in directory.pending:

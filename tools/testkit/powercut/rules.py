@@ -8,17 +8,11 @@ states.
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable, Set
-from typing import TypeVar
-
-T = TypeVar("T")
 
 SECTOR_BYTES = 512
 MAX_TORN_LENGTHS = 512
 """Roughly the maximum number of intermediate lengths that are tried for a file that has grown in one call."""
 
-ONE_SIDED_RENAME_REMARK = (
-    "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
-)
 TOO_MANY_STATES_REMARK = "some states of very many or very large unsynced changes"
 
 
@@ -50,14 +44,3 @@ def calls_made_durable(synced: Collection[int], newest_first: Iterable[tuple[int
             stored.add(call)
             names |= about
     return stored
-
-
-def rename_dirs_still_needing_sync(before: set[T], synced: T, targets: Iterable[T]) -> set[T]:
-    """Return the directories that still need an fsync to complete a rename, after the directory `synced` has been
-    synced.
-
-    `before` is the previous result, and `targets` are the directories into which files were renamed from `synced`. If
-    the set is not empty when the program does anything but sync, or when it ends, the caller reports the gap
-    `ONE_SIDED_RENAME_REMARK`.
-    """
-    return before.union(targets) - {synced}

@@ -46,7 +46,7 @@ def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatc
     )
     prepare(folder)
     summary = sweep(None, action, lambda returned, acknowledged: Path("d").exists(), runs=1000)
-    assert ("only the source was synced" if seed == 14 else "all ") in summary
+    assert "all " in summary
     model = [states[0] for states in expected]
     assert tried == [set().union(*model[at : at + 2]) for at in range(len(model))]  # the next call may have begun
 

@@ -167,7 +167,7 @@ def moved(tape: ManualRecording, file: int, source: int, target: int) -> None:
 
 
 @pytest.mark.parametrize("synced", [None, 0, 1])
-def test_a_rename_into_another_directory_is_all_or_nothing_and_one_sync_is_enough(synced: int | None) -> None:
+def test_a_rename_into_another_directory_is_all_or_nothing_and_needs_a_sync_of_that_one(synced: int | None) -> None:
     tape = ManualRecording()
     folders = tape.directory("d"), tape.directory("e")
     file = tape.file("a", folders[0])
@@ -178,7 +178,7 @@ def test_a_rename_into_another_directory_is_all_or_nothing_and_one_sync_is_enoug
     if synced is not None:
         tape.sync(folders[synced])
     found = {tuple(name for name, _ in state) for state in every_state(tape.disk())}
-    assert found == ({before, after} if synced is None else {after})
+    assert found == ({after} if synced == 1 else {before, after})
 
 
 def test_a_synced_rename_into_another_directory_leaves_no_older_name_behind() -> None:

@@ -43,8 +43,8 @@ class BruteForce:
             del self.contents[file][:-1]
             self.tape.sync(file)
         else:
-            calls = enumerate(self.name_calls)
-            self.durable |= {at for at, call in calls if any(name.rpartition("/")[0] == path for name in call)}
+            calls = enumerate(self.name_calls)  # the last name of a rename is its target
+            self.durable |= {at for at, call in calls if [*call][-1].rpartition("/")[0] == path}
             self.tape.sync(self.folders[path])
         self.names = apply_calls(self.name_calls)
 

@@ -11,7 +11,6 @@ import pytest
 
 from shardkv.testing import HostCrashed, check_crashes
 from shardkv.tools.testkit.powercut.campaign import describe_unmodelled_states
-from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 from tests.support.inner_pytest import run_sweep
 from tests.tools.testkit.world.brute_force import after, do, files_in, prepare, random_program
 
@@ -31,7 +30,7 @@ def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -
     summary = check_crashes(
         program, setup=lambda: prepare(Path()), check=lambda: tried[len(done)].add(files_in(Path()))
     )
-    assert ("only the source was synced" if seed == 14 else ", all ") in summary  # that program has such a rename
+    assert ", all " in summary
     assert summary.split("; not tried: ")[1:] == describe_unmodelled_states(after(calls).tape.recording())
     for count, (found, (of_the_model, of_powercut)) in enumerate(zip(tried, expected, strict=True)):
         assert found == of_the_model, calls[:count]
@@ -40,15 +39,16 @@ def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("calls", "has_gap"),
+    "calls",
     [
-        ([("truncate", "a", 1600)], False),
-        ([("create", "b"), ("rename", "a", "d/a"), ("sync", "d")], False),
-        ([("rename", "a", "d/a"), ("sync", ""), ("sync", "d")], False),
-        ([("rename", "a", "d/a"), ("sync", ""), ("create", "b"), ("sync", "d")], True),
+        [("truncate", "a", 1600)],
+        [("create", "b"), ("rename", "a", "d/a"), ("sync", "d")],
+        [("rename", "a", "d/a"), ("sync", "")],
+        [("rename", "a", "d/a"), ("sync", ""), ("sync", "d")],
+        [("rename", "a", "d/a"), ("sync", ""), ("create", "b"), ("sync", "d")],
     ],
 )
-def test_the_models_agree_on_growth_and_on_renames_between_folders(calls, has_gap) -> None:
+def test_the_models_agree_on_growth_and_on_renames_between_folders(calls) -> None:
     model, tried = after(calls), {False: set(), True: set()}
     summary = check_crashes(
         lambda: [do(*call) for call in calls],
@@ -56,11 +56,7 @@ def test_the_models_agree_on_growth_and_on_renames_between_folders(calls, has_ga
         check=lambda returned: tried[returned].add(files_in(Path())),
     )
     assert tried[True] == model.states() == model.states_of_powercut()
-    assert (
-        summary.split("; not tried: ")[1:]
-        == describe_unmodelled_states(model.tape.recording())
-        == [ONE_SIDED_RENAME_REMARK] * has_gap
-    )
+    assert summary.split("; not tried: ")[1:] == describe_unmodelled_states(model.tape.recording()) == []
 
 
 @pytest.mark.medium

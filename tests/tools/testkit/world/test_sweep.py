@@ -141,7 +141,7 @@ def test_only_a_recovery_after_the_tests_own_power_cut_needs_no_sync(steps, fail
 
 
 @pytest.mark.parametrize("folders", ["source", ".", "source .", ". source"])
-def test_a_rename_with_a_sync_of_only_its_source_folder_is_named(folders) -> None:
+def test_a_rename_with_a_sync_of_only_its_source_folder_can_be_lost(folders) -> None:
     def move():
         Path("source/note").rename("note")
         for folder in folders.split():
@@ -153,9 +153,10 @@ def test_a_rename_with_a_sync_of_only_its_source_folder_is_named(folders) -> Non
         (host.folder / "source/note").mkdir(parents=True)
         with suppress(HostCrashed):
             await host.run(move)
+            host.crash()
+            assert (host.folder / "note").exists()
 
-    sweep = run_sweep(test)
-    assert ("only the source was synced" in sweep.summary()) == (not sweep.is_exhaustive) == (folders == "source")
+    assert bool(run_sweep(test).failures) == (folders == "source")
 
 
 def save_synced():

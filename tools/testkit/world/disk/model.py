@@ -18,7 +18,6 @@ from typing import NamedTuple
 from shardkv.tools.testkit.powercut.rules import (
     SECTOR_BYTES,
     calls_made_durable,
-    rename_dirs_still_needing_sync,
     torn_lengths,
 )
 
@@ -256,8 +255,6 @@ class DirectoryTree:
         self.pending: dict[int, tuple[NameChange, ...]] = {}
         """The changes of each call that is not durable yet, by the call's number."""
         self.count = 0
-        self.unsynced_targets: set[Directory] = set()
-        """Directories with a new name that is durable only because the source of its rename was synced."""
         self._forgotten: set[Directory] = set()
         self._replaced: deque[tuple[int, int]] = deque()
         """The calls that have deleted or replaced a file, oldest first, as (call number, pages of that file)."""
@@ -301,16 +298,14 @@ class DirectoryTree:
         calls = [call for call in directory.pending if call not in but]
         if name is None:
             self._forgotten.discard(directory)
-            targets = (self.pending[call][-1].directory for call in calls)
-            self.unsynced_targets = rename_dirs_still_needing_sync(self.unsynced_targets, directory, targets)
-        self._make_durable(
-            calls if name is None else [call for call in calls if self._touches_name(call, directory, name)]
-        )
+            # A rename between two directories needs a sync of its target.
+            self._make_durable([call for call in calls if self.pending[call][-1].directory is directory])
+        else:
+            self._make_durable([call for call in calls if self._touches_name(call, directory, name)])
 
     def sync_all(self) -> None:
         """Make all pending changes of all directories durable."""
         self._make_durable(list(self.pending))
-        self.unsynced_targets.clear()
         self._forgotten.clear()
 
     def is_synced(self, directory: Directory, name: str) -> bool:

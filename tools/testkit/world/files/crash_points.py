@@ -31,8 +31,6 @@ CRASH_WEIGHT_BY_CALL = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
 completes."""
 POINT_AFTER_SEND = "after a send"
 POINT_AFTER_FILE_CALL = "after its file call"
-POINTS_AROUND_SYNC = ("in fsync", "in fdatasync", "in sync", POINT_AFTER_FILE_CALL)
-"""The names of the crash points at which the syncs that follow a rename may still be in progress, or come next."""
 POINT_AFTER_UNSYNCED_HOST_RUN = " after `host.run` has returned with unsynced changes"
 
 

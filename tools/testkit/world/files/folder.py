@@ -286,11 +286,6 @@ class HostFolder:
         files = (node for _, node in self._names.walk() if isinstance(node, File))
         return not self._names.pending and all(file.is_synced() for file in files)
 
-    @property
-    def has_one_sided_rename(self) -> bool:
-        """Whether a rename counts as durable although its target folder was not synced."""
-        return bool(self._names.unsynced_targets)
-
     def unsynced_names(self) -> tuple[set[str], set[str]]:
         """Return the paths of the files with unsynced data, and the names with an unsynced change in their
         directory."""

@@ -21,7 +21,6 @@ from typing import NamedTuple
 import trio
 
 from shardkv.tools.common.fault_names import CONNECTION_FAULTS, resolve_fault_kinds
-from shardkv.tools.testkit.powercut.rules import ONE_SIDED_RENAME_REMARK
 from shardkv.tools.testkit.world.base.current import CURRENT_HOST
 from shardkv.tools.testkit.world.base.system import Simulation
 from shardkv.tools.testkit.world.disk.call_log import CallLog
@@ -30,7 +29,6 @@ from shardkv.tools.testkit.world.disk.states import DiskCrashState, DiskCrashSta
 from shardkv.tools.testkit.world.files.crash_points import (
     POINT_AFTER_SEND,
     POINT_AFTER_UNSYNCED_HOST_RUN,
-    POINTS_AROUND_SYNC,
 )
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.host_files import (
@@ -281,8 +279,6 @@ class SweepRun(trio.abc.Instrument):
     def offer_crash(self, host: HostFiles, where: str, what: str = "") -> bool:
         """Register a crash point of `host`, and return whether this run crashes there. `what` names the point, and
         `where` describes it."""
-        if what not in POINTS_AROUND_SYNC:
-            self._check_renames(host)
         if self.series and not self.struck:  # it still watches them, since that decides where an asyncio loop yields
             return False
         if cut := self._record_point(host.name, where):
@@ -351,12 +347,6 @@ class SweepRun(trio.abc.Instrument):
     # --- power cuts
     # ----------------------------------------------------------------------------------------------------
 
-    def _check_renames(self, host: HostFiles) -> None:
-        """Record a gap for the summary if `host` continues after a rename of which only the source directory was
-        synced."""
-        if not self.cuts and host.disk is not None and host.disk.has_one_sided_rename:
-            self.gaps.add(ONE_SIDED_RENAME_REMARK)
-
     def points_to_try(self, *, series: str = "") -> list[int]:
         """Return the numbers of the points of `series` at which later runs should inject a fault.
 
@@ -382,7 +372,6 @@ class SweepRun(trio.abc.Instrument):
         cut, self._due = self._due, None
         state, where, log = None, host.crash_points.where, disk.log or CallLog()
         loss = self._loss_of(host)
-        self._check_renames(host)
         if cut is not None:
             state, where, self.loses_later = self._state_of(cut, host, disk), self.struck[-1].where, False
         elif not disk.is_synced():
@@ -447,7 +436,6 @@ class SweepRun(trio.abc.Instrument):
                 self.gaps.add(f"cancelling the work of the marked block at {line} (the block awaits nothing)")
         last = {point.host: point.where for point in self.found if not point.kinds}
         for host in filter(self.has_points_now, () if self.cuts else disks.hosts.values()):
-            self._check_renames(host)
             if (
                 host.disk is not None
                 and host.crash_points.has_changed_in_a_run
