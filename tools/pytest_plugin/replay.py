@@ -1,13 +1,10 @@
-"""Run a test again without reporting it. Sweeps do that once for each crash. A run that has asked for two clusters is
-repeated in a similar way."""
+"""Run a test again without reporting it. Sweeps do that once for each crash."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,7 +12,6 @@ import pytest
 from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
 from shardkv.tools.pytest_plugin.items import state_of
 from shardkv.tools.pytest_plugin.private_names import UnknownPytest, using_private_names
-from shardkv.tools.pytest_plugin.trio_fixtures import further_fixtures
 
 if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.point_sweep import PointSweep
@@ -58,75 +54,6 @@ def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pyt
     _reset_for_next_run(item)
     progress.count_run(has_failed=bool(result.error))
     return result, failed
-
-
-@contextmanager
-def holding_subtest_reports(item: Any) -> Iterator[list[BaseException]]:
-    """Around a call that may be discarded, hold back the reports of its subtests, and log them only if it is kept.
-    Yields a list that gets the exceptions which these subtests swallow."""
-    swallowed: list[BaseException] = []
-    subtests = (getattr(item, "funcargs", None) or {}).get("subtests")
-    attribute = "_ihook" if hasattr(subtests, "_ihook") else "ihook"  # of pytest 9, and of pytest-subtests
-    if not hasattr(subtests, attribute) or not further_fixtures(item):
-        yield swallowed
-        return
-    hooks, held = getattr(subtests, attribute), list[Callable[[], object]]()
-    holder = SimpleNamespace(**{name: getattr(hooks, name) for name in vars(item.config.hook)})
-
-    def hold(hook: Callable[..., object], **values: Any) -> None:
-        held.append(partial(hook, **values))
-        if "call" in values:
-            swallowed.append(values["call"].excinfo.value)
-
-    for name in ("pytest_runtest_logreport", "pytest_exception_interact"):
-        setattr(holder, name, partial(hold, getattr(hooks, name)))
-    setattr(subtests, attribute, holder)
-    try:
-        yield swallowed
-    finally:
-        if not state_of(item).is_discarded:  # otherwise the subtests of its teardown are dropped, too
-            setattr(subtests, attribute, hooks)
-            for call in held:
-                call()
-
-
-def repeat_discarded_call(item: Any, raised: list[BaseException], properties: list[tuple[str, object]]) -> None:
-    """Tear down the function-scoped fixtures of a discarded run, set them up again, and call the test once more. Raise
-    what that call raises. `raised` has the exceptions of the discarded call and of its subtests, and gets those of the
-    teardown's subtests. `properties` are the test's `user_properties` from before the call.
-
-    All this happens within the call phase, so pytest, a sweep and `--shrink` see only one run.
-    """
-    __tracebackhide__ = True
-    from _pytest.runner import CallInfo
-
-    from shardkv.tools.testkit.world.sweeps.sweep import is_interruption
-
-    state, hooks = state_of(item), item.ihook
-    # A timeout strikes only once, so the repeat would have no limit. This run is then the one that is reported.
-    if (interruption := next(filter(is_interruption, raised), None)) is not None:
-        state.is_discarded = False
-        raise interruption
-    reported, restarts = state.reported, state.restarts.copy()
-    state.reported = False
-    try:
-        # Plugins and fixtures keep their books by the reports. Nobody logs these, and the call's names no failure.
-        hooks.pytest_runtest_makereport(item=item, call=CallInfo.from_call(lambda: None, "call"))
-        tear_down = partial(hooks.pytest_runtest_teardown, item=item, nextitem=item.parent)
-        teardown = CallInfo.from_call(tear_down, "teardown", (pytest.exit.Exception, KeyboardInterrupt))
-        hooks.pytest_runtest_makereport(item=item, call=teardown)
-    finally:
-        state.reported, state.restarts, state.is_discarded = reported, restarts, False
-    if key := getattr(sys.modules.get("_pytest.subtests"), "failed_subtests_key", None):
-        item.config.stash.get(key, {}).pop(getattr(item, "id", item.nodeid), None)  # this count would fail the repeat
-    _reset_for_next_run(item)
-    hooks.pytest_runtest_setup(item=item)  # also after a timeout, because pytest's own teardown is still to come
-    item.user_properties[:] = properties
-    if teardown.excinfo is not None:
-        raised.append(teardown.excinfo.value)
-    if (interruption := next(filter(is_interruption, raised), None)) is not None:
-        raise interruption
-    hooks.pytest_runtest_call(item=item)
 
 
 @using_private_names()

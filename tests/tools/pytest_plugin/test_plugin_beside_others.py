@@ -355,15 +355,21 @@ class TestIt:
         await trio.sleep(0.5)
         assert self.load.history
 
+class TestOwnCluster(TestIt):
+    test_workload = None
+
+    @pytest.fixture
+    def checked(self):
+        pass
+
     async def test_own_cluster(self, shardkv_both):
         async with shardkv_both(**ONE):
             assert vars(self) == {"setups": 1}
 
     @pytest.mark.sim_cluster_sweep("server-1-0", points="save.*", most=1)
     async def test_repeated(self, shardkv_both):
-        if ONE:
-            async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
-                await kv.put("key", b"")
+        async with shardkv_both(**ONE) as cluster, cluster.client() as kv:
+            await kv.put("key", b"")
         assert vars(self) == {"setups": 1}
 """
 
@@ -376,7 +382,6 @@ def test_async_fixtures_of_a_class_work_with_pytest_7(project: Project) -> None:
     project.write({"test_it.py": IN_A_CLASS})
     said = project.pytest("-k '[sim or test_workload'", "shardkv pytest_trio.plugin")
     assert result(said) == "4 passed, 2 deselected" and "pytest-7.2" in said
-    assert "test_repeated[sim]: repeated without the fixture `checked`" in said
 
 
 FOUR_OF_EACH_FILE = """
@@ -469,7 +474,7 @@ def test_crashes(shardkv_sim): pass
 @pytest.mark.parametrize(
     ("names", "options", "failing"),
     [
-        ("_arg2fixturedefs|_fixture_defs|_genfunctions|_initrequest", "", "further world sweep crashes"),
+        ("_arg2fixturedefs|_fixture_defs|_genfunctions|_initrequest", "", "world sweep crashes"),
         ("_fixtureinfo", "", "both further world sweep crashes"),
         ("runtestprotocol", "--shrink -k 'theirs or world'", "world"),
     ],

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
@@ -37,6 +37,11 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.sim_cluster.fixture_cluster import SimulatedFixtureCluster
     from shardkv.tools.testkit.world import World
 
+SECOND_CLUSTER_MESSAGE = (
+    "shardkv_both starts one cluster for each test, and this test has had its cluster. If an `autouse` fixture starts "
+    "one, override it for this test: put the test into a class that defines an empty fixture of the same name."
+)
+
 
 class _RealProcessFixtureCluster(AwaitCheckedCluster, ProcessCluster):
     """The cluster of `shardkv_both` for the run on real processes."""
@@ -51,8 +56,6 @@ class ClusterFactory:
         """The simulated world, or None in the run on real processes."""
         self._test_is_running = False
         """Whether the pytest plugin is currently running the test."""
-        self._before_start: Callable[[], None] = lambda: None
-        """The pytest plugin's hook for each request for a cluster. It may raise to end the run."""
         self._faults = FaultLog(strict=True)
         self._cluster: Cluster | None = None
         self._down: dict[str, str] = {}
@@ -88,9 +91,8 @@ class ClusterFactory:
         __tracebackhide__ = True
         if not self._test_is_running:
             raise WrongCall("shardkv_both works only in a test that pytest-trio runs, not anyio or pytest-asyncio")
-        self._before_start()
         if self._cluster is not None:
-            raise WrongCall("shardkv_both starts one cluster for each test, and this test has had its cluster")
+            raise WrongCall(SECOND_CLUSTER_MESSAGE)
         async with (
             self._run_real_cluster(layout)
             if self._world is None
