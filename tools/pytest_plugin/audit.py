@@ -27,10 +27,13 @@ def _audit_results(item: pytest.Item) -> list[AuditResults]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Check the restarts. pytest gets here only if the test itself has passed."""
+    """Check the restarts, and that each call has had its effect. pytest gets here only if the test itself has passed."""
     __tracebackhide__ = True
     for results in _audit_results(item):
         results.check()
+    if (state := state_if_any(item)) is not None and (text := "\n".join(state.missing_awaits)):
+        state.missing_awaits.clear()
+        pytest.fail(text, False)
 
 
 @pytest.hookimpl(hookwrapper=True)

@@ -1,4 +1,4 @@
-"""The fixture `shardkv_both` in users' suites, and what the older fixtures say about faults without effect."""
+"""The fixture `shardkv_both` in users' suites, and faults without effect with the other fixtures."""
 
 from __future__ import annotations
 
@@ -199,27 +199,62 @@ def test_seeds_and_sweeps_multiply_the_simulated_half_and_repeat_with_several_fi
     assert "2 passed, 1 deselected" in said and "[sim-seed=2]: 3 of " in said, said
 
 
-OLDER = """
-async def mistakes(world):
-    cluster = await start_cluster(world, **ONE)
-    shutil.rmtree((await cluster.disk("server-1-0")).directory)
-    await cluster.kill("server-1-0")
-    world.net.isolate("server-0-0")
-    return cluster
+OTHERS = """
+async def no_await(world, cluster):
+    cluster.kill("server-1-0")
 
-def test_sim(shardkv_sim):
+async def no_block(world, cluster):
+    cluster.crash_at("server-1-0", "reply")
+
+async def no_crash(world, cluster):
+    with trio.move_on_after(1):
+        async with cluster.crash_at("server-1-0", "reply"):
+            pass
+
+async def no_write(world, cluster):
+    await cluster.settle()
+    await cluster.disk_error("server-1-0")
+
+MISTAKES = pytest.mark.parametrize("mistake", [no_await, no_block, no_crash, no_write])
+
+@MISTAKES
+async def test_world(world, mistake):
+    await mistake(world, await start_cluster(world, **ONE))
+
+@MISTAKES
+def test_sim(shardkv_sim, mistake):
+    shardkv_sim(lambda world: test_world(world, mistake))
+
+@pytest.mark.trio
+@pytest.mark.parametrize("mistake", [no_await, no_block])
+async def test_processes(shardkv_cluster, mistake):
+    async with shardkv_cluster(**ONE) as cluster:
+        await mistake(None, cluster)
+
+def test_unknown_host(shardkv_sim):
     async def body(world):
-        cluster = await mistakes(world)
-        await cluster.start("server-1-0")
-        cluster.crash_at("server-1-0", "reply")
+        await start_cluster(world, **ONE)
         world.net.isolate("server1-0")
-        await cluster.controller_client().query()
     shardkv_sim(body)
 
-async def test_world(world):
-    cluster = await mistakes(world)
+async def test_deleted_folder(world):
+    cluster = await start_cluster(world, **ONE)
+    await cluster.kill("server-1-0")
     shutil.rmtree(world.net.hosts["server-1-0"].folder)
     await cluster.start("server-1-0")
+
+def test_late_client(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE)
+        world.net.isolate("server-0-0")
+        await cluster.controller_client().query()
+    with pytest.warns(UserWarning, match="has reached the isolated server-0-0"):
+        shardkv_sim(body)
+
+@pytest.mark.filterwarnings("default")
+async def test_late_host(world):
+    await start_cluster(world, **ONE)
+    world.net.isolate("server-0-0")
     await (await world.host("later").run(trio.open_tcp_stream, "server-0-0", 7000)).aclose()
 
 async def test_real_in_world(world, shardkv_cluster, tidy, nursery):
@@ -234,14 +269,19 @@ async def test_waits(world):
 """
 
 
-def test_the_older_fixtures_warn(tmp_path):
-    said = run_test_file(tmp_path, HEAD + OLDER, "-W", "always", others=True)
-    assert "2 failed, 2 passed" in said, said
-    assert re.search(r"::test_sim\n.*::test_world\n.*has changed a copy of the disk of server-1-0", said), said
-    assert said.count("has reached the isolated server-0-0") == 2, said
-    for text in ("crash_at() had no effect", "no host is called 'server1-0'", "deleted folder of the host server-1-0"):
-        assert text in said
-    found = failure_reports(said)
+@pytest.mark.process
+def test_a_fault_without_effect_fails_with_the_other_fixtures_too(tmp_path):
+    found = failure_reports(said := run_test_file(tmp_path, HEAD + OTHERS, "-W", "ignore", others=True))
+    assert "14 failed, 2 passed" in said and "later has reached the isolated server-0-0" in said, said
+    for mistake, text, tests in (
+        ("no_await", "kill() had no effect: it needs `await`", "world sim processes"),
+        ("no_block", "crash_at() had no effect: it needs `async with`", "world sim processes"),
+        ("no_crash", "Cancelled ended the block before server-1-0 reached reply", "world sim"),
+        ("no_write", "disk_error() had no effect", "world sim"),
+    ):
+        assert all(text in found[f"test_{test}[{mistake}]"] for test in tests.split()), said
+    assert "no host is called 'server1-0'" in found["test_unknown_host"]
+    assert "deleted folder of the host server-1-0" in found["test_deleted_folder"]
     assert (
         "cannot run in the virtual time" in found["test_real_in_world"] and "torn down" in found["test_real_in_world"]
     )

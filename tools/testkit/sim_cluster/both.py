@@ -56,7 +56,7 @@ class ClusterFactory:
         """The simulated world, or None in the run on real processes."""
         self._test_is_running = False
         """Whether the pytest plugin is currently running the test."""
-        self._faults = FaultLog(strict=True)
+        self._faults = FaultLog()
         self._cluster: Cluster | None = None
         self._down: dict[str, str] = {}
         self._peers: dict[str, PeerProgress | str] = {}

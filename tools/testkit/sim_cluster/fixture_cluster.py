@@ -41,6 +41,8 @@ class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[
             lease_reads=layout.lease_reads,
         )
         self._copies = DiskCopies(inner, folder)
+        # The same test runs on real peers, where a change of the files has an effect without a start.
+        faults.checks.append(self._copies.changed)
         self._layout = layout
         self._peer_exits: list[PeerExit] = []
         self._fatal_bug: PeerExit | None = None
@@ -55,7 +57,7 @@ class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[
         self._world._trace.log = partial(self._record_peer_exit, set())
         self._world._on_bug = partial(self._record_fatal_bug, trio.lowlevel.current_task())
         try:
-            await self._begin(self._layout.groups, join=self._layout.join)
+            await self._begin(self._layout.groups, join=self._layout.join, settles=True)
             yield
         finally:
             self._world._trace.log = None

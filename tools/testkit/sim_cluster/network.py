@@ -343,7 +343,6 @@ class SimNetwork:
         unknown host."""
         for name in sorted(self._named - self.hosts.keys(), key=str):
             yield f"a cut had no effect: no host is called {name!r}; there are {', '.join(self.hosts)}"
-        yield from self._blocked.leaks.values()
 
     def rejoin(self, name: str) -> None:
         """Remove all cuts of one host."""

@@ -6,6 +6,7 @@ so that one more draw does not change all others. Nothing that can reach a messa
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
@@ -18,6 +19,7 @@ from shardkv.peer.settings import DEFAULT_UNDO_LOG_BYTES
 from shardkv.raftlog.types import Entry
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.segments import MemoryFiles
+from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.common.cuts import Link
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.testkit.audit.results import AuditResults
@@ -161,7 +163,8 @@ class SimWorld:
     def _starting_peer(self, name: str) -> Iterator[None]:
         """Mark the block as the start of peer `name`. A crash at a named point ends the block early, without an
         exception (`shardkv.tools.testkit.sim_cluster.crash_points`)."""
-        self._faults.report_mistakes(self._changed_copies(name))
+        if changed := self._changed_copies(name):
+            raise WrongCall("\n".join(changed))
         before, self._starting = self._starting, name
         try:
             yield
@@ -204,8 +207,9 @@ class SimWorld:
         )
 
     def _check_faults(self) -> None:
-        """Report, at the end of a test, its misused faults and those that had no effect."""
-        self._faults.report_mistakes([*self._faults.take_unreported_mistakes(), *self.net._without_effect()])
+        """Raise `AssertionError`, at the end of a test, for its misused faults and those that had no effect."""
+        __tracebackhide__ = True
+        self._faults.check(self.net._without_effect())
 
     def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
         """Return the `kind` database of host `name`, and whether this call has created it. A disk outlives its host."""
@@ -313,6 +317,8 @@ class Simulation:
                 result = await body(world)
                 self._audit.check()
                 world._check_faults()
+                for text in world.net._blocked.leaks.values():  # no error, because the seed decides who calls whom
+                    warnings.warn(text, stacklevel=1)
                 return result
             finally:
                 self._ended_s = world.now()

@@ -9,7 +9,7 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import write_hard_state
 from shardkv.raftlog.types import LogId, Member, VotingMode
 from shardkv.store.engine import StoreError
-from shardkv.testing import Simulation, start_cluster
+from shardkv.testing import ClusterError, Simulation, start_cluster
 from shardkv.tools.testkit.audit import restart
 from shardkv.tools.testkit.sim_cluster import hardware
 
@@ -137,7 +137,7 @@ def test_no_damaged_or_missing_record_raises_a_false_alarm(point):
                 world._disks[peer, kind].corrupt(table, key)
             try:
                 await cluster.start(peer)
-            except StoreError:  # to refuse the disk is right too
+            except ClusterError:  # to refuse the disk is right too
                 continue
             await trio.sleep(0.01)
             cluster.group(0).crash()

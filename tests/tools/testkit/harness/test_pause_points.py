@@ -236,6 +236,8 @@ def test_a_pause_that_cannot_happen_is_an_error(simulate: Simulate) -> None:
         with pytest.raises(ClusterError, match="another block of pause_at waits"):
             async with cluster.pause_at(SERVER, "reply"), cluster.crash_at(SERVER, "reply"):
                 pass
+        (mistake,) = cluster._faults.take_unreported_mistakes()
+        assert mistake.startswith("pause_at() had no effect: WrongCall ended the block")
         await cluster.client().put("key", b"no trap is left")
 
     simulate(body)
@@ -295,6 +297,7 @@ async def test_a_block_that_is_cancelled_while_it_begins_leaves_no_trap(
         with trio.CancelScope() as scope:
             async with cluster.pause_at(SERVER, "reply"):
                 await trio.sleep_forever()
+        cluster._faults.take_unreported_mistakes()  # the pause has not happened
         await kv.put("key", b"value")
         assert cluster._state(SERVER) == "running"
 

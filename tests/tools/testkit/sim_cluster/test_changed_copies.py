@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from shardkv.testing import start_cluster
+from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.support.inner_pytest import run_test_file
 
@@ -29,12 +29,12 @@ def test_a_copy_may_be_deleted_after_its_peers_start_and_before_that_of_another(
 
 
 @pytest.mark.parametrize("by_its_group", [False, True])
-def test_the_start_of_a_peer_whose_copy_was_changed_warns(by_its_group):
+def test_the_start_of_a_peer_whose_copy_was_changed_is_refused(by_its_group):
     async def main(world):
         cluster = await start_cluster(world, **ONE)
         await cluster.kill(NAME)
         ((await cluster.disk(NAME)).directory / "log/data.mdb").write_bytes(b"")
-        with pytest.warns(UserWarning, match=f"has changed a copy of the disk of {NAME}"):
+        with pytest.raises(ClusterError, match=f"has changed a copy of the disk of {NAME}"):
             cluster._group(1).start() if by_its_group else await cluster.start(NAME)
 
     simulate(main, seed=1)
