@@ -14,10 +14,16 @@ import pytest
 import trio
 
 from shardkv import Client
+from shardkv.raftlog.node import StorageStalled
+from shardkv.testing import start_cluster
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
+from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.harness.peer_exits import PeerExit
+from shardkv.tools.testkit.harness.scenario import judge_peer_exits
 from shardkv.tools.testkit.harness.watchdog import find_peer_processes, kill_peers
 from tests.support.inner_pytest import failure_reports, run_test_file
+from tests.support.pages import ROOT
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
 HEAD = f"import pytest, signal, trio\nONE = {ONE}\n"
@@ -69,6 +75,16 @@ async def test_unordered(shardkv_both, passes):
         await harm(cluster)
         assert passes
 
+async def test_declared(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        cluster.expect_fault("server-1-0")
+        await harm(cluster)
+
+async def test_another_is_declared(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        cluster.expect_fault("server-0-0")
+        await harm(cluster)
+
 async def test_ordered(shardkv_both):
     async with shardkv_both(**ONE | {"groups": 2, "shards": 2}) as cluster:
         await cluster.crash_group(1), await cluster.wipe("server-1-0")
@@ -90,15 +106,70 @@ async def test_swept(shardkv_both):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("half", [pytest.param("real", marks=pytest.mark.process), "sim"])
-def test_faults_on_the_disks_are_told_unless_the_test_has_ordered_them(tmp_path, half):
+def test_faults_on_the_disks_fail_unless_the_test_has_ordered_or_declared_them(tmp_path, half):
     said = run_test_file(tmp_path, HEAD + HARMED, "-k", f"[{half}", others=True)
-    fault = "the disks have a fault (missing): server-1-0"
-    assert "1 failed, 3 passed" in said and fault in failure_reports(said)[f"test_unordered[{half}-False]"], said
-    assert f"test_unordered[{half}-True]: {fault}" in said and "test_ordered" not in said, said
-    assert ("after the sweep's crash" in said) == (half == "sim"), said
+    reports = failure_reports(said)
+    failing = {f"test_unordered[{half}-True]", f"test_unordered[{half}-False]", f"test_another_is_declared[{half}]"}
+    assert set(reports) == failing | ({"test_swept[sim]"} if half == "sim" else set()), said
+    for report in reports.values():
+        assert "the disks have a fault (missing): server-1-0" in report and "expect_fault('server-1-0')" in report
 
 
-def test_disks_that_cannot_be_judged_are_a_remark():
+OF_PROCESSES = """
+from tests.support.machines import Bank
+
+def test_wiped(shardkv_cluster):
+    with shardkv_cluster(**ONE) as cluster:
+        cluster.run(harm, cluster)
+
+@pytest.mark.parametrize("declares", [True, False])
+def test_dies(shardkv_cluster, declares):
+    with shardkv_cluster(machine=Bank, replicas=1) as group:
+        if declares:
+            group.expect_fault("server-0-0")
+        with pytest.raises(Exception, match="died of a defect"):
+            group.run(group.call, b"bob")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_the_disks_and_the_exits_of_shardkv_cluster_are_judged_too(tmp_path):
+    source = f"import sys; sys.path.append({str(ROOT)!r})\n{HEAD}{HARMED}{OF_PROCESSES}"
+    said = run_test_file(tmp_path, source, "-k", "test_wiped or test_dies", others=True)
+    reports = failure_reports(said)
+    assert "2 failed, 1 passed" in said and " error" not in said.splitlines()[-1], said
+    assert "the disks have a fault (missing)" in reports["test_wiped"]
+    assert "server-0-0 died of a bug" in reports["test_dies[False]"]
+
+
+@pytest.mark.parametrize(
+    ("why", "call", "fails", "remarks"),
+    [
+        ("log/ is damaged", "", True, False),
+        ("log/ is damaged", "damage", False, False),
+        ("log/ is damaged", "expect_fault", False, False),
+        ("log/ is damaged", "slow_disk", True, False),
+        (StorageStalled.WORDS, "slow_disk", False, False),
+        (StorageStalled.WORDS, "", False, True),
+    ],
+)
+def test_an_exit_with_an_error_fails_unless_a_call_or_a_slow_machine_explains_it(why, call, fails, remarks):
+    faults = FaultLog()
+    faults.add(call, "", "server-1-0")
+    judge_peer_exits(faults, [PeerExit(0, "server-1-0", why, is_error=True)])
+    assert (bool(faults.missed), bool(faults.remarks)) == (fails, remarks)
+
+
+def test_a_simple_simulated_peer_that_dies_of_a_bug_fails_its_test(shardkv_sim):
+    async def body(world):
+        (await start_cluster(world, **ONE)).group(1)._die(0, AssertionError("in a commit"))
+
+    with pytest.raises(AssertionError, match="server-1-0 died of a bug"):
+        shardkv_sim(body)
+
+
+def test_disks_that_cannot_be_judged_are_a_finding():
     def no_space():
         warnings.warn("nearly full", stacklevel=1)
         raise OSError("full")

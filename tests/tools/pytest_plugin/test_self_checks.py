@@ -304,9 +304,10 @@ async def test_it(shardkv_both):
 
 @pytest.mark.process
 @pytest.mark.parametrize("half", ["real"])
-def test_any_other_end_is_a_remark(run):
+def test_an_end_with_an_error_fails_and_a_signal_is_a_remark(run):
     said = run("", "import shutil" + OTHER_ENDS)
     remarks = re.findall(r"test_it\[real\]: (\S+) went down without a call of the cluster: (.*)", said)
-    assert "1 passed" in said and len(remarks) == 3, said
-    for peer, words in enumerate(("something killed it", "a signal stopped it", "it ended with an error")):
+    assert "1 failed" in said and len(remarks) == 2, said
+    assert "server-1-2 went down without a call of the cluster: it ended with an error" in said
+    for peer, words in enumerate(("something killed it", "a signal stopped it")):
         assert words in dict(remarks)[f"server-1-{peer}"]

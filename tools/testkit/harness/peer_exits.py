@@ -16,7 +16,7 @@ class PeerExit(NamedTuple):
     """One exit of a peer: when it happened and why.
 
     `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test
-    had set.
+    had set. `is_error` is true if it ended with an error message.
     """
 
     time_ms: int
@@ -24,6 +24,7 @@ class PeerExit(NamedTuple):
     why: str
     traceback: str = ""
     is_planned: bool = False
+    is_error: bool = False
 
 
 class _ProcessLog(NamedTuple):
@@ -74,7 +75,7 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
             yield PeerExit(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
         elif "error" in last:
             why = str(last["error"].get("text")).removeprefix(f"{process.name}: ")
-            yield PeerExit(time_ms, process.name, f"it ended with an error: {why}")
+            yield PeerExit(time_ms, process.name, f"it ended with an error: {why}", is_error=True)
         elif not ordered_end:
             why = "a command or a signal stopped it" if "stopped" in last else "something killed it after this event"
             yield PeerExit(time_ms, process.name, why)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from shardkv.raftlog.node import StorageStalled
 from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.tools.inspect.cluster.scenario_record import (
     EXIT_AT_CRASH_POINT,
@@ -76,6 +77,31 @@ def add_failure_to_record(record: ScenarioRecord, failure: FailedTest, cleanup: 
 def format_bug_exit(peer: str, traceback: str = "") -> str:
     """Return the error of a test whose peer has died of a bug."""
     return f"{peer} died of a bug:\n{traceback}"
+
+
+def judge_peer_exits(faults: FaultLog, exits: Sequence[PeerExit]) -> None:
+    """Record the `exits` that no call of the test explains. A bug or an error fails the test. Any other exit is a
+    remark, because a test can also send signals and run commands on purpose."""
+    for end in exits:
+        if end.is_planned or faults.has_call(end.peer, "expect_fault"):
+            continue
+        text = f"{end.peer} went down without a call of the cluster: {end.why}"
+        is_stalled = StorageStalled.WORDS in end.why  # tidy: the log has only the text; a busy machine can cause this
+        if end.traceback:
+            faults.missed.append(format_bug_exit(end.peer, end.traceback))
+        elif faults.has_call(end.peer, "disk_error", "damage") or (
+            is_stalled and faults.has_call(end.peer, "slow_disk")
+        ):
+            continue
+        elif end.is_error and not is_stalled:
+            faults.missed.append(f"{text}\n{format_expect_fault_hint(end.peer)}")
+        else:
+            faults.remarks.append(text)
+
+
+def format_expect_fault_hint(peer: str) -> str:
+    """Say how a test declares a fault of `peer` that it causes by hand."""
+    return f"If the test causes that on purpose, call `cluster.expect_fault({peer!r})` first."
 
 
 def _classify_peer_exit(end: PeerExit) -> KnownExit:

@@ -27,10 +27,9 @@ from shardkv.tools.testkit.harness.cluster import Cluster
 from shardkv.tools.testkit.harness.crash_points import format_down_peers
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
 from shardkv.tools.testkit.harness.fault_log import FaultLog, now_ms
-from shardkv.tools.testkit.harness.peer_exits import PeerExit, unexpected_exits
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.harness.progress import PeerProgress, format_stored_progress
-from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record, format_bug_exit
+from shardkv.tools.testkit.harness.scenario import add_calls_and_exits_to_record
 from shardkv.tools.testkit.harness.timeline import format_test_timeline
 
 if TYPE_CHECKING:
@@ -66,8 +65,6 @@ class ClusterFactory:
         """The wall time at which the cluster was ready and was given to the test, or 0 before that."""
         self._end_ms = 0
         """The wall time at which the test left its `async with` block, or 0 before that."""
-        self._exits: list[PeerExit] = []
-        """The peer exits that the test did not ask for, as of the end of the block."""
         self._simulated_half: SimulatedFixtureCluster | None = None
 
     def __call__(
@@ -109,24 +106,6 @@ class ClusterFactory:
                 with trio.CancelScope(shield=True):
                     progress = await cluster._progress(cluster._running())
                 self._peers = {name: progress.get(name) or cluster._state(name) for name in cluster.addresses()}
-                self._judge_peer_exits(cluster)
-
-    def _judge_peer_exits(self, cluster: Cluster) -> None:
-        """Record each peer's unrequested exit for the test's report. An exit that a bug has caused fails the test. Any
-        other is at most a remark, because a test can also send signals or delete files on purpose."""
-        self._exits = sorted(self._collect_peer_exits(cluster))
-        for end in self._exits:
-            if end.traceback:
-                self._faults.missed.append(format_bug_exit(end.peer, end.traceback))
-            elif not (end.is_planned or self._faults.has_call(end.peer, "disk_error", "damage")):
-                self._faults.remarks.append(f"{end.peer} went down without a call of the cluster: {end.why}")
-
-    def _collect_peer_exits(self, cluster: Cluster) -> Iterator[PeerExit]:
-        if isinstance(cluster, ProcessCluster):
-            for process in cluster._local.processes.values():
-                yield from unexpected_exits(process, cluster._ended_by_test)
-        elif self._simulated_half is not None:
-            yield from self._simulated_half._peer_exits
 
     @asynccontextmanager
     async def _run_real_cluster(self, layout: Layout) -> AsyncIterator[Cluster]:
@@ -182,11 +161,11 @@ class ClusterFactory:
     def _record(self) -> ScenarioRecord:
         """Return a record of what the test did to its cluster. The test must have requested a cluster."""
         if isinstance(self._cluster, ProcessCluster):
-            return replace(self._cluster._record(self._exits), ready_ms=self._ready_ms)
+            return replace(self._cluster._record(), ready_ms=self._ready_ms)
         assert self._simulated_half is not None and self._world is not None
         # `_end_ms` is unset if the cluster did not start, or if a timeout aborted the event loop.
         end_ms = self._end_ms or int(self._world.here._system.wall_s() * 1000)
-        exits = [*self._exits, *filter(None, [self._simulated_half._fatal_bug])]
+        exits = [*self._simulated_half._peer_exits, *filter(None, [self._simulated_half._fatal_bug])]
         running = [name for name in self._simulated_half.addresses() if name not in self._down]
         record = ScenarioRecord(end_ms, self._ready_ms, running, is_virtual=True, run=f"simulated, seed {self._seed}")
         return add_calls_and_exits_to_record(record, self._faults, exits, self._simulated_half._world._audit)
@@ -197,12 +176,6 @@ class ClusterFactory:
         lines = [*self._faults.take_unreported_mistakes(), *format_down_peers(self._down)]
         if self._cluster is None:
             return lines
-        if not self._ready_ms:  # the start failed, so `_judge_peer_exits` has not run
-            lines += [
-                format_bug_exit(end.peer, end.traceback)
-                for end in self._collect_peer_exits(self._cluster)
-                if end.traceback
-            ]
         folder = self._kept_disks
         lines += format_test_timeline(folder, self._record())
         lines += [*self._format_peer_states(self._cluster, folder), *self._faults_on_disks]

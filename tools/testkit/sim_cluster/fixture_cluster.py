@@ -20,6 +20,7 @@ from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_KILLED, DOWN_REASON_POWER_CUT, DOWN_REASON_STOPPED
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.peer_exits import PeerExit
+from shardkv.tools.testkit.harness.scenario import judge_peer_exits
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import DiskCopies
 from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
@@ -61,6 +62,7 @@ class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[
             yield
         finally:
             self._world._trace.log = None
+            judge_peer_exits(self._faults, self._peer_exits)
             for group in self._raft_groups():
                 for alive in group.peers.values():
                     alive.host._powered = True
@@ -79,11 +81,14 @@ class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[
             DOWN_REASON_POWER_CUT,
         ):
             return
-        died = [error for group in self._raft_groups() for peer, error in group._died if error not in seen]
+        errors = ((group.names.get(peer), error) for group in self._raft_groups() for peer, error in group._died)
+        died = [error for who, error in errors if who == name and error not in seen]
         seen.update(died)
         bugs = (error for error in died if not isinstance(error, StoreError | OSError))
         text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
-        self._peer_exits.append(PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died))
+        self._peer_exits.append(
+            PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died, is_error=bool(died))
+        )
 
     def _record_fatal_bug(self, test: trio.lowlevel.Task, host: str, error: Exception) -> None:
         if self._fatal_bug is None and parse_peer_name(host):

@@ -95,6 +95,7 @@ async def test_an_old_log_under_a_running_follower_is_skipped(shardkv_cluster):
         old = file.read_bytes()
         await kv.put("key", b"value")
         await cluster.settle()
+        cluster.expect_fault(follower)
         cluster.pause(follower)
         overwrite(file, old)
         cluster.resume(follower)

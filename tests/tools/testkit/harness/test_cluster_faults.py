@@ -165,6 +165,7 @@ async def test_a_call_that_would_do_nothing_raises(shardkv_both):
             await cluster.damage(A)
         with pytest.raises(ClusterError, match="group 1 has no leader"):
             await cluster.settle(1, limit_s=1)
+        cluster.expect_fault(A)
         ((await cluster.disk(A)).directory / "log/data.mdb").write_bytes(b"")
         with pytest.raises(ClusterError, match=r"has changed a copy|server-1-0/log"):
             await cluster.start(A)

@@ -21,5 +21,7 @@ def test_a_group_goes_on_after_a_kill_and_says_why_it_ended(tmp_path: Path) -> N
         assert group.run(group.call, b"ann") == b"2"
         group.run(group.start, leader)
         group.run(group.check_states)
+        for name in group.addresses():
+            group.expect_fault(name)
         with pytest.raises(ClusterError, match=r"died of a defect: KeyError: b'bob' \(.*, line \d+, in execute\)"):
             group.run(group.call, b"bob")
