@@ -1,5 +1,7 @@
 """A workload checks what the controllers' changes have left, and only remarks where it cannot be sure."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
@@ -63,12 +65,12 @@ def test_an_unfinished_copy_at_the_owner_is_a_remark_if_it_is_older(shardkv_sim,
     async def body(world):
         cluster = await start_cluster(world, **SMALL)
         monkeypatch.setattr(MoveCalls, "install", no_install)
-        with trio.CancelScope() as scope:
+        with suppress(KeyError):
             async with cluster.workload() as load:
                 await move_a_shard(cluster)
                 load._change_check._first += 1  # as if the workload had begun only now
                 found = await load._check_changes()
-                scope.cancel()  # the final reads would wait for the shard
+                raise KeyError  # the final reads would wait for the shard
         assert not found.violations and "staging at group 2" in found.remarks[0]
 
     shardkv_sim(body)

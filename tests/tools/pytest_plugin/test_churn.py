@@ -1,6 +1,7 @@
 """A churn does what it reports, leaves its group whole, and refuses a cluster that it could not bring back."""
 
 import traceback
+from contextlib import nullcontext
 from random import Random
 
 import pytest
@@ -46,7 +47,7 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         assert await cluster.churn(gid) == list(expected)
         assert cluster.addresses() == before and not cluster._active_faults()
         assert not any(one.recovering for one in (await cluster._progress(list(before))).values())
-        assert ("did not happen" in cluster._faults.remarks[-1]) == (expected != churn.CHURN_EVENTS)
+        assert bool(cluster._faults.remarks) == (expected != churn.CHURN_EVENTS)
 
     monkeypatch.setattr(RunningPeerAuditor, "committed", note)
     monkeypatch.setattr(RunningPeerAuditor, "__init__", note_start)
@@ -110,19 +111,36 @@ def test_a_step_waits_briefly_for_a_late_crash_point_but_not_forever(shardkv_sim
         for point in "save.done", "snapshot.flip.done":
             async with trio.open_nursery() as nursery, group.crashing_at(group.follower(leader), point):
                 nursery.start_soon(append_later, group, leader)
-        assert (group.crashes, group.traps) == (["save.done"], 2)
+        assert group.crashes == ["save.done"]
 
     shardkv_sim(body)
 
 
-async def test_a_churn_that_is_cancelled_at_once_leaves_a_remark(shardkv_both):
-    async with shardkv_both(ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster, trio.open_nursery() as nursery:
-        nursery.start_soon(cluster.churn, 0)
-        nursery.cancel_scope.cancel()
-    assert cluster._faults.remarks == [
-        "Cancelled ended the workload after 0 operations, so the keys were not read again at the end",
-        "churn of group 0 with seed 1: cut short before its first episode",
-    ]
+async def test_a_churn_that_is_cancelled_at_once_fails_the_test(shardkv_both):
+    async with shardkv_both(ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.churn, 0)
+            nursery.cancel_scope.cancel()
+        with pytest.raises(AssertionError, match=r"^the churn of group 0 with seed 1 was cut short before its first"):
+            cluster._faults.check()
+
+
+@pytest.mark.parametrize("misses", [1, churn.MAX_EPISODE_TRIES])
+def test_an_episode_is_repeated_until_its_event_happens(shardkv_sim, monkeypatch, misses):
+    async def truncation(run, leader):
+        tries.append(leader)
+        if len(tries) > misses:
+            run.happened.add(churn.EVENT_LOG_TRUNCATION)
+
+    async def body(world):
+        await (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)).churn(0)
+
+    tries = []
+    monkeypatch.setattr(churn._Churn, "_truncation", truncation)
+    monkeypatch.setattr(churn._Churn, "_episodes", lambda run: [("a cut-off leader", run._truncation)])
+    with pytest.raises(AssertionError, match='not tested "dropped entries"') if misses > 1 else nullcontext():
+        shardkv_sim(body)
+    assert len(tries) == min(misses + 1, churn.MAX_EPISODE_TRIES)
 
 
 def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardkv_sim):
@@ -143,7 +161,8 @@ def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardk
             with pytest.raises(ClusterError, match="another churn runs"):
                 await cluster.churn(1)
             nursery.cancel_scope.cancel()
-        assert cluster._faults.remarks[-1].startswith("churn of group 0 with seed 1: cut short in episode ")
+        with pytest.raises(AssertionError, match="was cut short in episode "):
+            cluster._faults.check()
         for _ in range(2):  # the same seed must not repeat the ids of requests
             assert churn.EVENT_ELECTION in await cluster.churn(0)
 

@@ -180,13 +180,17 @@ def test_disks_that_cannot_be_judged_are_a_finding():
 OTHER_FIXTURES = """
 from shardkv.testing import start_cluster
 
+async def interrupt_a_workload(cluster):
+    with pytest.raises(KeyError):
+        async with cluster.workload(): raise KeyError
+
 async def test_world(world):
-    async with (await start_cluster(world, **ONE)).workload(): pass
+    await interrupt_a_workload(await start_cluster(world, **ONE))
 
 def test_sim(shardkv_sim): shardkv_sim(test_world)
 
 async def test_real(shardkv_cluster):
-    async with shardkv_cluster(**ONE) as cluster, cluster.workload(): pass
+    async with shardkv_cluster(**ONE) as cluster: await interrupt_a_workload(cluster)
 """
 
 
@@ -194,7 +198,7 @@ async def test_real(shardkv_cluster):
 @pytest.mark.process
 def test_the_other_fixtures_show_their_remarks_too(tmp_path):
     said = run_test_file(tmp_path, HEAD + OTHER_FIXTURES, "-o", "trio_mode=true", others=True)
-    assert re.findall(r"::test_(\w+): .* only after its block", said) == ["real", "sim", "world"], said
+    assert re.findall(r"::test_(\w+): KeyError ended the workload", said) == ["real", "sim", "world"], said
 
 
 TIMEOUT = """

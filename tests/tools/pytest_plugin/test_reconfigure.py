@@ -102,12 +102,11 @@ async def test_a_timeout_names_the_faults_in_force(world):
 
 
 @pytest.mark.parametrize("reconfigure", [False, True])
-async def test_success_after_the_block_is_only_a_remark(world, reconfigure):
+async def test_success_after_the_block_is_enough_but_is_not_counted(world, reconfigure):
     cluster = await start_cluster(world, **SMALL)
     async with cluster.workload(reconfigure=reconfigure) as load:
         pass
-    assert load.succeeded > 0 and load.changes == 0
-    assert sum("only after its block" in remark for remark in cluster._faults.remarks) == 1 + reconfigure
+    assert load.succeeded == load.changes == 0 and not cluster._faults.remarks
     assert (await cluster.controller_client().query()).num == 1 + reconfigure
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
-from inspect import isawaitable
 from itertools import pairwise
 
 import pytest
@@ -156,51 +155,6 @@ async def test_a_correct_cluster_passes_and_the_test_learns_how_much_was_done(sh
         assert not {op.key for op in load.history} & {op.key for op in second.history}
 
 
-async def test_late_answers_count_if_the_block_has_ended_no_fault(shardkv_both):
-    async with shardkv_both(**ONE | {"replicas": 3}) as cluster:
-        cluster.pause("server-1-0")
-        cluster.resume("server-1-0")
-        async with cluster.workload() as load:
-            cluster.heal()  # there is nothing to heal
-            await cluster.kill(await cluster.leader(1))
-        assert load.succeeded > 0
-
-
-@pytest.mark.parametrize("way", ["another link delay", "another disk delay", "a task"])
-async def test_late_answers_do_not_count_after_other_ends_of_a_fault(world, way):
-    cluster = await start_cluster(world, **ONE | {"replicas": 3})
-    cluster.slow_link("server-1-0", "server-1-1")
-    await cluster.slow_disk("server-1-0")
-
-    async def heal():
-        cluster.heal()
-
-    async with trio.open_nursery() as nursery, cluster.workload() as load:
-        if way == "a task":
-            nursery.start_soon(heal)
-        elif way == "another link delay":
-            cluster.slow_link("server-1-0", "server-1-1", 0.001)
-        else:
-            await cluster.slow_disk("server-1-0", 0.001)
-    assert load.succeeded == 0
-
-
-@pytest.mark.parametrize(
-    ("fault", "end"),
-    [("kill", "start"), ("pause", "resume"), ("isolate", "heal"), ("slow_disk", "heal_disk")],
-)
-async def test_late_answers_do_not_count_if_the_block_has_ended_a_fault(world, fault, end):
-    async def call(method, *names):
-        if isawaitable(result := getattr(cluster, method)(*names)):
-            await result
-
-    cluster = await start_cluster(world, **ONE | {"replicas": 3})
-    await call(fault, "server-1-0")
-    async with cluster.workload() as load:
-        await call(end, *([] if end == "heal" else ["server-1-0"]))
-    assert load.succeeded == 0
-
-
 async def test_a_workload_that_checked_nothing_fails(world):
     cluster = await start_cluster(world, **ONE)
     with pytest.raises(
@@ -233,8 +187,8 @@ async def test_an_interrupted_workload_still_checks_its_answers(world, is_cancel
 
     cluster = await start_cluster(world, **ONE)
     await interrupted(lose=False)
-    (remark,) = cluster._faults.remarks
-    assert remark.endswith(" operations, so the keys were not read again at the end")
+    skipped = [remark.endswith("so the keys were not read again at the end") for remark in cluster._faults.remarks]
+    assert skipped == ([] if is_cancelled else [True])
     with pytest.raises(AssertionError, match="not linearizable"):
         await interrupted(lose=True)
 

@@ -58,6 +58,8 @@ class SimWorld:
     def __init__(self, seed: int, nursery: trio.Nursery, net: SimNetwork, disk: DiskConditions) -> None:
         self.seed = seed
         self._nursery = nursery
+        self._time_limit = trio.CancelScope()
+        """The scope of the world's time limit, if `simulate` has set one."""
         self._trace = Trace()
         self.net = net
         self.net.on_event = self._trace.add
@@ -253,11 +255,12 @@ def simulate(
         __tracebackhide__ = True
         scheduler.seed(seed)  # again, so that the order does not depend on how many steps Trio took to start
         found: list[T] = []
-        with trio.fail_after(limit_s):
+        with trio.fail_after(limit_s) as time_limit:
             async with trio.open_nursery() as nursery:
                 rng = sub_rng(seed, "net")
                 network = SimNetwork(rng, net) if tcp_world is None else TcpNetwork(tcp_world, rng, net)
                 world = SimWorld(seed, nursery, network, disk or DiskConditions())
+                world._time_limit = time_limit
                 if tcp_world is not None:
                     tcp_world._trace.log = lambda *event: network.on_event(*event)
                 found.append(await body(world))

@@ -91,38 +91,72 @@ async def test_a_cancelled_workload_fails_if_a_write_was_lost(shardkv_both, monk
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("doubt", ["too hard to check", "had no configuration"])
-async def test_a_doubt_of_a_cancelled_workload_is_a_remark(shardkv_both, monkeypatch, doubt):
-    async with shardkv_both(**ONE) as cluster:
-        with trio.CancelScope() as scope:
-            async with cluster.workload() as load:
-                while load.succeeded < 20:
-                    await trio.sleep(0.02)
-                if doubt == "too hard to check":
-                    monkeypatch.setattr(workload, "judge", partial(workload.judge, steps_max=1))
-                else:  # as between the start of empty controllers and the end of `ctrl rebuild`
-                    load._went_empty = tuple(load.history[:2])
-                scope.cancel()
-                await trio.sleep_forever()
-    assert doubt in cluster._faults.remarks[0]
-
-
-async def cancel_a_workload_at_once(cluster):
-    with trio.CancelScope() as scope:
-        async with cluster.workload():
+@pytest.mark.parametrize("doubt", ["too hard to check", "went back"])
+async def test_a_doubt_fails_a_cancelled_workload_like_any_other(world, monkeypatch, doubt):
+    cluster = await start_cluster(world, **ONE)
+    with pytest.raises(AssertionError, match=doubt), trio.CancelScope() as scope:
+        async with cluster.workload() as load:
+            await trio.sleep(0.3)
+            if doubt == "too hard to check":
+                monkeypatch.setattr(workload, "judge", partial(workload.judge, steps_max=1))
+            else:  # as between the start of empty controllers and the end of `ctrl rebuild`
+                load._went_empty = tuple(load.history[:2])
             scope.cancel()
             await trio.sleep_forever()
 
 
-@pytest.mark.medium
-async def test_a_workload_that_is_cancelled_before_its_first_answer_gets_a_remark(shardkv_both):
-    async with shardkv_both(**ONE) as cluster:
-        await cancel_a_workload_at_once(cluster)
-    (remark,) = cluster._faults.remarks
-    assert "ended the workload after 0 operations" in remark
+async def keep_a_workload(cluster, *, task_status=trio.TASK_STATUS_IGNORED, **options):
+    async with cluster.workload(**options) as load:
+        task_status.started(load)
+        await trio.sleep_forever()
+
+
+def final_checks(cluster):
+    return sum(step.call == "final_checks" for step in cluster._faults.steps)
 
 
 @pytest.mark.medium
-async def test_with_start_cluster_that_workload_fails(world):
-    with pytest.raises(AssertionError, match="before it was cancelled"):
-        await cancel_a_workload_at_once(await start_cluster(world, **ONE))
+async def test_a_cancelled_workload_makes_its_final_checks(shardkv_both):
+    async with shardkv_both(**ONE | {"groups": 2}) as cluster, cluster.client() as kv:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(partial(keep_a_workload, cluster, reconfigure=True))
+            nursery.start_soon(keep_a_workload, cluster)  # which is cancelled before it has begun
+            nursery.cancel_scope.cancel()
+        assert final_checks(cluster) == 2
+        with pytest.raises(AssertionError, match="not linearizable"), trio.CancelScope() as scope:
+            async with cluster.workload() as load:
+                load._stopping.set()  # so that only the final checks can notice
+                await load._stopped.wait()
+                await kv.delete(load.history[0].key)
+                scope.cancel()
+                await trio.sleep_forever()
+
+
+@pytest.mark.medium
+async def test_those_checks_have_their_time_limit_and_a_failing_test_skips_them(world):
+    async def end_with_a_dead_group(error):
+        async with trio.open_nursery() as nursery:
+            await nursery.start(partial(keep_a_workload, cluster, limit_s=3))
+            await cluster.kill("server-1-0")
+            if error is not None:
+                raise error
+            nursery.cancel_scope.cancel()
+
+    cluster = await start_cluster(world, **ONE)
+    with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match="shard 0 did not serve the clients within 3 s")):
+        await end_with_a_dead_group(None)
+    for error in KeyError, KeyboardInterrupt:
+        await cluster.start("server-1-0")
+        with pytest.RaisesGroup(error):
+            await end_with_a_dead_group(error)
+    assert final_checks(cluster) == 1
+
+
+@pytest.mark.medium
+async def test_a_workload_that_outlives_its_cluster_fails_the_test(shardkv_both):
+    async with trio.open_nursery() as nursery:
+        async with shardkv_both(**ONE) as cluster:
+            await nursery.start(keep_a_workload, cluster)
+        nursery.cancel_scope.cancel()
+    with pytest.raises(AssertionError, match="still running when its cluster ended"):
+        cluster._faults.check()
