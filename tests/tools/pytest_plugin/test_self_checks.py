@@ -114,6 +114,19 @@ def test_the_workload_catches_a_lost_write(run):
     in_order(said, r"OFFENDING: put workload-1/\d+=3 -> ok")
 
 
+NO_SYNCS = """
+import lmdb
+lmdb.open = lambda *args, real=lmdb.open, **options: real(*args, **options | {"metasync": False})
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("half", ["real"])
+def test_the_audit_catches_a_database_that_does_not_sync(run):
+    said = run(NO_SYNCS, NO_FAULT)
+    assert "1 failed" in said and "log/ is open without LMDB's syncs" in said, said
+
+
 NO_SESSIONS = """
 from shardkv.raftlog import sessions
 sessions.judge_operation = lambda *args: None
