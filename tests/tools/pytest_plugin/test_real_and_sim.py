@@ -47,9 +47,10 @@ def test_the_example_passes(tmp_path, half, file, count):
 
 @pytest.mark.process
 @pytest.mark.real_starts
-def test_real_peers_need_no_simulator_and_a_restarted_one_imports_nothing_of_ours(tmp_path):
+def test_real_peers_need_no_simulator_leave_no_token_and_restart_without_imports(tmp_path, monkeypatch):
+    monkeypatch.delenv("SHARDKV_TOKEN")
     (tmp_path / "test_it.py").write_text("""
-import sys
+import os, sys
 ONE = dict(ctrl_peers=1, groups=1, replicas=1, shards=1)
 
 async def test_both(shardkv_both, monkeypatch):
@@ -66,6 +67,7 @@ def test_real_cluster(shardkv_cluster):
         pass
 
 def test_real_imports():
+    assert "SHARDKV_TOKEN" not in os.environ
     assert not {"asyncio", "shardkv.tools.testkit.world", "shardkv.tools.testkit.sim_cluster.world"} & {*sys.modules}
 """)
     said = run_pytest(tmp_path, "-k", "real", "-p", "no:anyio", others=True).stdout
