@@ -8,6 +8,8 @@ import pytest
 import trio
 
 from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
+from shardkv.ctrler.config_store import CleanupTask
+from shardkv.ctrler.controller import Controller
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.audit.running import RunningPeerAuditor
 from shardkv.tools.testkit.harness import churn
@@ -60,6 +62,23 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         churn.EVENT_COMPACTION: "compact",
     }
     assert {evidence[event] for event in expected if event in evidence} <= seen
+
+
+def test_it_finds_a_cleanup_that_deletes_a_shard_during_its_move(shardkv_sim, monkeypatch):
+    async def with_early_deletes(controller, attempt, old, change, move_shards=Controller._move_shards):
+        owners = enumerate(zip(old.shards, change.config.shards, strict=True))
+        tasks = {CleanupTask(was, shard, change.config.num) for shard, (was, new) in owners if was not in (0, new)}
+        await controller.cleaner.add_tasks(tasks)
+        return await move_shards(controller, attempt, old, change)
+
+    async def body(world):
+        await (await start_cluster(world, replicas=1, shards=2)).churn(0)
+
+    episodes = churn._Churn._episodes
+    monkeypatch.setattr(churn._Churn, "_episodes", lambda run: episodes(run)[-2:-1])
+    monkeypatch.setattr(Controller, "_move_shards", with_early_deletes)
+    with pytest.raises(AssertionError, match="has deleted the only copy of the shard"):
+        shardkv_sim(body)
 
 
 async def test_long_logs_are_compacted_by_size_and_a_peer_that_was_down_needs_no_snapshot(shardkv_both):
