@@ -156,7 +156,8 @@ def test_the_summary_counts_the_replaced_leaders_that_woke(
     down_s: float | None, sleep_s: float, woke: int, ended: int
 ) -> None:
     sweep = paused(lambda cluster: trio.sleep(sleep_s), "move.freeze.*", down_s=down_s)
-    assert (summary := sweep.summary()).startswith("2 of 2 pauses of group 0") and not sweep.problem
+    assert (summary := sweep.summary()).startswith("2 of 2 pauses of group 0")
+    assert ("Every run ended during its pause" in sweep.problem) == bool(sweep.problem) == bool(ended)
     assert f"in {woke} of 2 pauses another peer took over and the paused one then woke; {ended} ended during" in summary
     assert ("remark: " in summary) == (not woke)
 

@@ -381,7 +381,7 @@ class TestOwnCluster(TestIt):
 def test_async_fixtures_of_a_class_work_with_pytest_7(project: Project) -> None:
     project.write({"test_it.py": IN_A_CLASS})
     said = project.pytest("-k '[sim or test_workload'", "shardkv pytest_trio.plugin")
-    assert result(said) == "4 passed, 2 deselected" and "pytest-7.2" in said
+    assert result(said) == "4 passed, 1 deselected" and "pytest-7.2" in said
 
 
 FOUR_OF_EACH_FILE = """

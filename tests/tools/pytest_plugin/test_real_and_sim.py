@@ -197,8 +197,8 @@ async def test_swept(cluster, a, b, c):
 
 
 def test_seeds_and_sweeps_multiply_the_simulated_half_and_repeat_with_several_fixtures(tmp_path):
-    said = run_test_file(tmp_path, HEAD + SWEPT, "--sim-seeds", "2", "--sim-twice", "-k", "sim-seed", others=True)
-    assert "2 passed, 1 deselected" in said and "[sim-seed=2]: 3 of " in said, said
+    said = run_test_file(tmp_path, HEAD + SWEPT, "--sim-seeds", "2", "--sim-twice", others=True)
+    assert "2 passed in" in said and "[sim-seed=2]: 3 of " in said, said
 
 
 OTHERS = """

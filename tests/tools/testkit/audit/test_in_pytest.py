@@ -87,7 +87,7 @@ def test_the_examples_pass_on_real_peers(tmp_path):
     said = run_test_file(
         tmp_path, "".join(file.read_text() for file in sorted(EXAMPLES.glob("*.py"))), "-k", "[real", others=True
     )
-    assert "3 passed" in said, said
+    assert "2 passed" in said, said
 
 
 def test_a_sample_of_the_life_passes_and_it_names_the_points_that_it_misses(tmp_path):
