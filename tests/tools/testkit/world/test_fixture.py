@@ -238,6 +238,24 @@ def test_state_that_survives_a_restart_fails_a_test_by_default(tmp_path: Path) -
     assert "1 failed" in said and 'world.declare_harmless("test_suite.NOTES")' in said, said
 
 
+FAILS_ONCE = """
+import pytest
+
+RUNS = []
+
+@pytest.mark.sim_sweep
+async def test_once(world):
+    RUNS.append(1)
+    assert len(RUNS) > 1, "its own error"
+"""
+
+
+@pytest.mark.slow
+def test_a_sweep_shows_the_traceback_of_a_run_that_does_not_fail_again(tmp_path: Path) -> None:
+    said = run_test_file(tmp_path, FAILS_ONCE)
+    assert re.search(r"(?s)E +AssertionError: its own error.* crash points .*passes now.*1 failed", said), said
+
+
 IGNORED = """
 import socket, pytest, trio
 
