@@ -238,6 +238,29 @@ def test_state_that_survives_a_restart_fails_a_test_by_default(tmp_path: Path) -
     assert "1 failed" in said and 'world.declare_harmless("test_suite.NOTES")' in said, said
 
 
+STORES_THE_SAME = """
+import pytest, trio
+
+NOTES = {}
+
+async def program(stores):
+    if stores:
+        NOTES["a"] = 1
+
+@pytest.mark.parametrize("stores", [True, False])
+async def test_state(world, stores):
+    host = world.host("server", program, stores)
+    await trio.sleep(1)
+    host.restart()
+"""
+
+
+@pytest.mark.slow
+def test_a_variable_that_fails_one_seed_fails_the_next_but_no_test_that_leaves_it_alone(tmp_path: Path) -> None:
+    said = run_test_file(tmp_path, STORES_THE_SAME, "--sim-seeds", "2")
+    assert "2 failed, 2 passed" in said and not re.search("FAILED .*False", said), said
+
+
 FAILS_ONCE = """
 import pytest
 

@@ -82,6 +82,8 @@ class WorldDisks:
     hosts: dict[str, HostFiles] = field(default_factory=dict)
     harmless: set[str] = field(default_factory=set)
     """The variables and files that the test has named in `World.declare_harmless`."""
+    originals: dict[str, int] = field(default_factory=dict)
+    """The first fingerprint of each variable that was reported to survive. All runs and seeds of a test share them."""
     folder: str | None = None
     """The real directory that contains the hosts' folders."""
     sweep: CrashSweeper | None = None
@@ -109,7 +111,8 @@ class HostFiles:
         """Report what the host's next programs would find, although a real restart could lose it. See `warn`."""
         __tracebackhide__ = True
         seen, harmless = self.fidelity_warnings, self.disks.harmless
-        self.warn([*seen.of_surviving_files(self.name, harmless), *seen.of_variables(self.name, harmless)])
+        variables = seen.of_variables(self.name, harmless, self.disks.originals)
+        self.warn([*seen.of_surviving_files(self.name, harmless), *variables])
 
     def warn(self, doubts: Iterable[FidelityWarning], *, may_fail: bool = True) -> None:
         """Report `doubts`, the reasons why the test may pass although the real program would fail.
