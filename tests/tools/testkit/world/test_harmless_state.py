@@ -59,6 +59,11 @@ def test_the_line_in_the_message_mends_the_test_and_resets_nothing(tmp_path) -> 
     assert REQUESTS == [1, 1]
 
 
+def test_the_message_says_how_to_mend_each_kind_before_it_offers_the_declaration(tmp_path) -> None:
+    with pytest.raises(NotSimulated, match=r"a relative path.*assigns a variable anew.*declare_harmless"):
+        crash_after_an_order(tmp_path)
+
+
 def test_a_declaration_leaves_the_other_checks_on(tmp_path) -> None:
     assert advised_names(tmp_path, f"{__name__}.REQUESTS", tmp_path) == ["cache.db", f"{__name__}.ORDERS"]
 

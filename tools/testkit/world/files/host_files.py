@@ -124,12 +124,15 @@ class HostFiles:
             return
         text, sweep = "; ".join(doubt.text for doubt in doubts), self.disks.sweep
         names = ", ".join(dict.fromkeys(f'"{name}"' for doubt in doubts for name in doubt.names))
+        is_about_memory = any(doubt.is_about_memory for doubt in doubts)
         # `check_crashes` has no `world`. The advice stays in the first line, which is all that a sweep's report shows.
         if not (sweep is not None and sweep.owns_last_cut):
-            text += f". If the test does not rely on that, begin it with: world.declare_harmless({names})"
+            if is_about_memory:
+                text += ". If each start already assigns a variable anew or empties it, declaring it harmless is right"
+            text += f". If the test does not rely on what survives, begin it with: world.declare_harmless({names})"
         if may_fail and self.disks.is_strict():
             error = NotSimulated(text)
-            error._is_doubt, error._is_about_memory = True, any(doubt.is_about_memory for doubt in doubts)
+            error._is_doubt, error._is_about_memory = True, is_about_memory
             if active.world is self.system.simulation:  # the test may catch it
                 self.system.simulation.fail(error)
             raise error
