@@ -23,6 +23,7 @@ from shardkv.tools.simulate.ledger import VALUE_CORRUPTED_IN_MOVES, Ledger, Reco
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.protocol import LiveChunk
+from tests.support.fake_peers import IDLE_CONTROLLERS_STATUS
 
 pytestmark = pytest.mark.virtual
 
@@ -139,7 +140,7 @@ def test_the_status_has_the_phase_and_the_bytes():
 
 
 def test_the_status_does_not_advise_to_forget_a_member(monkeypatch):
-    found = {"current": 3, "next": 3, "steps": [], "trouble": "", "waiting": [], "left": {"1": 2, "2": 2}}
+    found = IDLE_CONTROLLERS_STATUS | {"current": 3, "next": 3, "trouble": "", "left": {"1": 2, "2": 2}}
     monkeypatch.setattr(ctrl, "ask_controllers", lambda *args: (found, {1: ()}))
     said = CliRunner().invoke(ctrl.status).output
     assert "ctrl forget 2" in said and "ctrl forget 1" not in said

@@ -166,7 +166,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
             settings.write(LIMITS)
         writer = (await grant_role_tokens(cluster._local, Role.WRITE))[Role.WRITE]
         await cluster.start(PEER)
-        await wait_for_token(cluster, writer, 1, known=True)
+        await wait_for_token(cluster._local, writer, 1, known=True)
         async with cluster.client() as kv:
             await kv.put("big", bytes(1 << 20))
             await kv.put_many({f"row {number}": bytes(1000) for number in range(300)})
