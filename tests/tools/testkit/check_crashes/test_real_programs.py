@@ -87,6 +87,49 @@ def verifies_last(returned=True):
             read()
 
 
+def cleans_up():
+    try:
+        sys.exit(verify())
+    finally:
+        read()
+
+
+def asserts_after_a_handler():
+    try:
+        Path("missing").read_text()
+    except OSError:
+        verify()
+    for name in "f":
+        assert Path(name).read_text() == NEW
+        assert Path(name).stat().st_size
+
+
+def asserts_in_else():
+    try:
+        verify()
+    except OSError:
+        pass
+    else:
+        assert read() == NEW
+
+
+def returns_early(returned=True):
+    if returned:
+        verify()
+        return True
+    return read() == OLD
+
+
+def exits_itself(returned=False):
+    if not returned:
+        exit(0)
+    assert read() == NEW
+
+
+def asserts_the_result():
+    assert verify() == 1
+
+
 async def awaits_last():
     async def main():
         verify()
@@ -101,13 +144,22 @@ async def awaits_last():
         (lambda: asserts_afterwards(), "asserts_afterwards"),
         (lambda: verify() == 1, "<lambda>"),
         (verifies_each, "verifies_each"),
+        (asserts_after_a_handler, "asserts_after_a_handler"),
+        (asserts_in_else, "asserts_in_else"),
+        (asserts_the_result, "asserts_the_result"),
+        (lambda: pytest.fail(verify()), "<lambda>"),
         (lambda: verify(), None),
+        (lambda: read() and verify(), None),
+        (cleans_up, None),
+        (returns_early, None),
+        (exits_itself, None),
         (verifies_last, None),
         (lambda: trio.run(awaits_last), None),
     ],
 )
 def test_an_exit_is_a_doubt_only_if_it_skips_code(tmp_path, monkeypatch, check, cut_short_in):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "stdin", None)  # `exit` closes it
     Path("f").write_text(OLD)
     line = call_user_function(None, check).cut_short
     assert (line and line.code.co_name) == cut_short_in
