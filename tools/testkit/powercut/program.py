@@ -1,8 +1,8 @@
 """Power-cut tests of any program: record it, and run a check command on the files that each power cut can leave.
 
 The program runs in a copy of its folder, so the user's files are not changed unless it writes outside that copy. Its
-output counts as its promises: the check receives, on its standard input, what the program had printed before the power
-was cut. If a line says that a document is saved, the check can insist on that.
+standard output counts as its promises: the check receives, on its standard input, what the program had printed there
+before the power was cut. If a line says that a document is saved, the check can insist on that.
 """
 
 from __future__ import annotations

@@ -85,6 +85,12 @@ class TestWithStrace:
         code, output = run(folder, "--check", f"{PYTHON} check.py", "--", "sh", "-c", program)
         assert code == 0 and "(all): all are right" in output, output
 
+    @pytest.mark.parametrize(("redirection", "expected"), [("", 0), ("2>&1", 1)])
+    def test_the_check_gets_only_standard_output(self, folder: Path, redirection: str, expected: int) -> None:
+        program, check = f"(echo hi >note; echo saved >&2) {redirection}", "sh -c '! read line || grep hi note'"
+        code, output = run(folder, "--check", check, "--keep", "kept", "--", "sh", "-c", program)
+        assert code == expected, output
+
     def test_files_outside_of_the_copy_are_named_unless_they_are_temporary(self, folder: Path) -> None:
         program = 'echo >log; echo >/dev/null; cd "$0"; echo >>document; echo >a; mv a b; echo >c; rm c'
         code, output = run(folder, "--check", "true", "--", "sh", "-c", program, str(folder))
