@@ -30,12 +30,14 @@ from shardkv.tools.testkit.check_crashes.functions import (
 )
 from shardkv.tools.testkit.check_crashes.inherited_state import InheritedState
 from shardkv.tools.testkit.check_crashes.injector import Injector
+from shardkv.tools.testkit.check_crashes.log_files import report_log_files
 from shardkv.tools.testkit.check_crashes.replay import AcknowledgedProgress, PowerCutReplay
 from shardkv.tools.testkit.check_crashes.side_effects import CROSS_FOLDER_RENAME_HINT
 from shardkv.tools.testkit.check_crashes.source_lines import start_marking_source_lines
 from shardkv.tools.testkit.check_crashes.strace_parser import (
     ACKNOWLEDGED_MARK,
     FAULTS_BEGIN_MARK,
+    LOG_FILE_MARK,
     RETURNED_MARK,
     SOURCE_LINE_MARK,
     FilesReadByCheckParser,
@@ -321,6 +323,7 @@ class CrashTest:
             if injector:
                 injector.connect(handle.marks.fileno())
             handle.mark(format_inherited_fds_mark())
+            report_log_files(lambda path: handle.mark(LOG_FILE_MARK + path))
             return function(handle)
 
         __tracebackhide__ = True
@@ -330,6 +333,7 @@ class CrashTest:
             if injector and injector.fault:  # after a fault, even a correct program may leave a temporary file
                 scratch = stack.enter_context(tempfile.TemporaryDirectory())
             parser = kind(self.forks.folder, tree, handle.marks.fileno())
+            stack.callback(parser.remove_semaphores)
             result = self.forks.record(marked, trace, handle.marks.fileno(), kind.extra_calls, injector)
             try:
                 if not isinstance(result, ForkFailure) or (injector and injector.faulted_call):

@@ -4,7 +4,6 @@ descriptors."""
 from __future__ import annotations
 
 import json
-import logging
 import os
 import re
 from bisect import bisect_right
@@ -25,7 +24,13 @@ from shardkv.tools.testkit.powercut.disk import (
     Write,
 )
 from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
-from shardkv.tools.testkit.powercut.recording import MMAPPED_FILE_SUFFIXES, OpenFile, Process, RecordingBuilder
+from shardkv.tools.testkit.powercut.recording import (
+    MMAPPED_FILE_SUFFIXES,
+    SEMAPHORE_PATH_PREFIX,
+    OpenFile,
+    Process,
+    RecordingBuilder,
+)
 from shardkv.tools.testkit.powercut.syscalls import BadTrace, Syscall, parse_syscalls
 
 (
@@ -37,7 +42,8 @@ from shardkv.tools.testkit.powercut.syscalls import BadTrace, Syscall, parse_sys
     BUFFERED_WRITE_MARK,
     FAILURE_HINT_MARK,
     EXITING_MARK,
-) = "ILRAEBNX"
+    LOG_FILE_MARK,
+) = "ILRAEBNXG"
 """The first character of each kind of mark. Faults are injected only after `FAULTS_BEGIN_MARK`. `EXITING_MARK` comes
 before the program's `atexit` handlers run."""
 ANONYMOUS_MMAP_FLAG = b"MAP_ANONYMOUS"
@@ -111,8 +117,7 @@ class TraceParser(RecordingBuilder):
         self._before_exit: tuple[set[str], list[str]] | None = None  # `outside` and `_escapes` at `EXITING_MARK`
         self._marked: dict[int, list[tuple[int, str]]] = {0: []}  # positions and lines, by thread; 0 has those of all
         self._mapped: set[int | None] = set()
-        logs = [one for one in logging.root.handlers if type(one).__module__ == "_pytest.logging"]
-        self._output = {getattr(one, "baseFilename", "") for one in logs}
+        self._output: set[str] = set()  # the paths of standard output, standard error and logs
         self.steps += [
             Step(-1, moment, action) for action in self._create_existing_files(before) for moment in CallPhase
         ]
@@ -204,6 +209,13 @@ class TraceParser(RecordingBuilder):
         that."""
         return self._format_outside_changes(self.outside, self._escapes) != self.outside_changes()
 
+    def remove_semaphores(self) -> None:
+        """Remove the semaphores that `multiprocessing` has created in this run. Its resource tracker would do that, but
+        is killed with the fork."""
+        for path in self._created:
+            if path.startswith(f"{SEMAPHORE_PATH_PREFIX}mp-"):
+                Path(path).unlink(missing_ok=True)
+
     def _format_outside_changes(self, written: set[str], others: list[str]) -> list[str]:
         paths = [path for path in sorted(written - self._output) if path[0] == "/" and "__pycache__" not in path]
         return [*(f"wrote {path}" for path in paths if Path(path).is_file()), *others]
@@ -238,7 +250,7 @@ class TraceParser(RecordingBuilder):
 
     def _on_unlink(self, call: Syscall) -> list[Action]:
         path = self._path(call)
-        is_known = self._is_inside(path) or path in self._created or path in self.outside
+        is_known = self._is_inside(path) or any(path in paths for paths in (self._created, self.outside, self._output))
         if not is_known and "AT_REMOVEDIR" not in call.arguments:
             self._escapes.append(f"removed {path}")
         return super()._on_unlink(call)
@@ -268,6 +280,9 @@ class TraceParser(RecordingBuilder):
             position, _, line = text[1:].partition(" ")
             for thread in (call.thread, 0) if line else (call.thread,):
                 self._marked.setdefault(thread, []).append((int(position), line))
+        elif text[0] == LOG_FILE_MARK:
+            path = str(Path(self._process.folder, text[1:]))
+            self._output.add(self._file_of_fd_path(path).path or self._resolve(path, True))
         elif text[0] == FAILURE_HINT_MARK:
             self.notes[text[1:]] = None
         elif text == EXITING_MARK:

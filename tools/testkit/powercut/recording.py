@@ -39,6 +39,8 @@ MMAPPED_FILE_SUFFIXES = ("lock.mdb", "-shm")
 """The name suffixes of the files that LMDB and SQLite write through a memory map, and recreate after a crash."""
 
 _STDOUT_FD = 1
+SEMAPHORE_PATH_PREFIX = "/dev/shm/sem."
+"""Where the C library keeps named semaphores, such as the locks of `multiprocessing`. They hold no data."""
 _PROC_FD_PATH_PATTERN = re.compile(r"/proc/(self|thread-self|\d+)/fd/(\d+)")
 _READ_SYSCALLS = frozenset({"read", "readv", "recvfrom", "recvmsg"})
 
@@ -223,7 +225,9 @@ class RecordingBuilder:
             path = self._two_paths(call)[1]
         elif name in ("creat", "truncate") or (name.startswith("open") and re.search("O_TRUNC|O_EXCL", arguments)):
             path = "" if "O_TMPFILE" in arguments else self._path(call)
-        if path and not self._is_inside(f"{path}/") and not re.match("/(dev(?!/shm/)|proc|sys)/", path):
+        if path.startswith(SEMAPHORE_PATH_PREFIX):
+            self._created.add(path)
+        elif path and not self._is_inside(f"{path}/") and not re.match("/(dev(?!/shm/)|proc|sys)/", path):
             self.outside.add(path)
         self._note_outside_folder(call)
 

@@ -3,6 +3,7 @@
 import asyncio
 import ctypes
 import functools
+import logging.handlers
 import multiprocessing.forkserver
 import os
 import re
@@ -12,7 +13,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -202,6 +203,27 @@ def test_changes_outside_of_the_folder_are_refused(sweep, tmp_path):
         sweep(*save_and_load_case(good, lambda: put(other, "") or read()))
 
 
+@pytest.mark.parametrize("origin", ["test", "action", "stream"])
+def test_a_log_outside_of_the_folder_is_no_change(sweep, tmp_path, origin):
+    log, path = logging.Logger("app"), tmp_path / "link" / "log"
+    path.parent.symlink_to(tmp_path)
+
+    def save(text):
+        if origin == "action":
+            log.addHandler(logging.handlers.RotatingFileHandler(path, maxBytes=1, backupCount=2))
+        elif origin == "stream":
+            log.addHandler(logging.StreamHandler(path.open("a")))
+        log.error("saving")
+        good(text)
+
+    with closing(logging.FileHandler(tmp_path / "log of the test")) as handler:
+        if origin == "test":
+            log.addHandler(handler)
+        sweep(*save_and_load_case(save), kinds=["crash", "kill", "interrupt"], runs=3)
+        with refused("wrote .*other"):
+            sweep(None, lambda: (save(NEW), put(tmp_path / "other", "")), lambda: bool(read()))
+
+
 def test_a_write_that_the_recording_lacks_is_refused(sweep):
     def action():
         reading, writing = os.pipe()
@@ -213,6 +235,21 @@ def test_a_write_that_the_recording_lacks_is_refused(sweep):
         sweep(None, action, read)
     with refused("changed no file"):
         sweep(lambda: good(OLD), read, read)
+
+
+def test_the_semaphores_of_a_process_pool_are_no_change_and_are_removed(sweep):
+    context, locks = multiprocessing.get_context("spawn"), []
+
+    def action(acknowledge):
+        locks.append(context.Lock())
+        acknowledge(f"/dev/shm/sem.{locks[0]._semlock.name[1:]}")
+        with ProcessPoolExecutor(1, mp_context=context) as pool:
+            good(pool.submit(str, NEW).result())
+
+    def check(returned, acknowledged):
+        assert read() in (OLD, NEW) and not any(map(os.path.exists, acknowledged))
+
+    sweep(lambda: good(OLD), action, check, runs=2)
 
 
 def test_a_folder_that_cannot_be_borrowed_is_refused(sweep, folder, monkeypatch):

@@ -100,7 +100,7 @@ def note_written(host: HostFiles, place: FileLocation) -> None:
     """Record that code on `host` has created or changed the file at `place`, in order to warn if that is outside of its
     folder. The files of `logging` do not count."""
     if (path := _path_if_outside_host_folder(host, place)) is not None:
-        if _is_called_by_logging():
+        if is_called_by_logging():
             return
         _note_if_written_by_other_host(host, path)
         host.fidelity_warnings.written[path] = host.fidelity_warnings.not_yet_reported[path] = None
@@ -108,7 +108,8 @@ def note_written(host: HostFiles, place: FileLocation) -> None:
         run.changed_paths.of_the_test.add(place.path)
 
 
-def _is_called_by_logging() -> bool:
+def is_called_by_logging() -> bool:
+    """Return whether the package `logging` is in the call stack."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_globals.get("__package__") != "logging":
         frame = frame.f_back
