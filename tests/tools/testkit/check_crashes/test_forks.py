@@ -439,7 +439,10 @@ def test_a_child_process_that_outlives_the_action_is_refused_unless_setup_has_st
     assert "not tried: what child processes do" in sweep(start_server, in_shell(": >f"))
 
 
-def test_the_fork_server_of_multiprocessing_is_no_child_to_wait_for(sweep):
+def test_the_fork_server_of_multiprocessing_is_no_child_to_wait_for(sweep, monkeypatch):
+    # An abstract socket, because a path below pytest's folder can be too long for one.
+    monkeypatch.setattr("multiprocessing.connection.arbitrary_address", lambda family: f"\0shardkv-test-{os.getpid()}")
+
     def action():
         multiprocessing.forkserver.ForkServer().ensure_running()
         Path("f").touch()
