@@ -118,6 +118,11 @@ def test_faults_on_the_disks_fail_unless_the_test_has_ordered_or_declared_them(t
 OF_PROCESSES = """
 from tests.support.machines import Bank
 
+def test_skips(shardkv_cluster):
+    with shardkv_cluster(**ONE) as cluster:
+        cluster.run(harm, cluster)
+        pytest.skip("its disks are not judged then")
+
 def test_wiped(shardkv_cluster):
     with shardkv_cluster(**ONE) as cluster:
         cluster.run(harm, cluster)
@@ -136,9 +141,9 @@ def test_dies(shardkv_cluster, declares):
 @pytest.mark.process
 def test_the_disks_and_the_exits_of_shardkv_cluster_are_judged_too(tmp_path):
     source = f"import sys; sys.path.append({str(ROOT)!r})\n{HEAD}{HARMED}{OF_PROCESSES}"
-    said = run_test_file(tmp_path, source, "-k", "test_wiped or test_dies", others=True)
+    said = run_test_file(tmp_path, source, "-k", "test_wiped or test_dies or test_skips", others=True)
     reports = failure_reports(said)
-    assert "2 failed, 1 passed" in said and " error" not in said.splitlines()[-1], said
+    assert "2 failed, 1 passed, 1 skipped" in said and " error" not in said.splitlines()[-1], said
     assert "the disks have a fault (missing)" in reports["test_wiped"]
     assert "server-0-0 died of a bug" in reports["test_dies[False]"]
 
