@@ -99,6 +99,7 @@ class ClusterFactory:
             self._ready_ms = now_ms()
             try:
                 yield cluster
+                await self._faults.wait_for_cancelled_workloads()
             finally:
                 self._end_ms = now_ms()
                 mark_step_count_on_active_error(self._faults.steps)

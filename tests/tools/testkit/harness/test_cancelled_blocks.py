@@ -160,3 +160,56 @@ async def test_a_workload_that_outlives_its_cluster_fails_the_test(shardkv_both)
         nursery.cancel_scope.cancel()
     with pytest.raises(AssertionError, match="still running when its cluster ended"):
         cluster._faults.check()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("pause_s", [None, 0.001])
+async def test_the_end_of_a_cluster_waits_for_a_cancelled_workload(shardkv_both, nursery, pause_s):
+    await cancel_a_workload_at_the_end(shardkv_both(**ONE), nursery, pause_s)
+
+
+@pytest.mark.medium
+async def test_the_end_of_a_process_cluster_waits_for_it_too(shardkv_cluster, nursery):
+    await cancel_a_workload_at_the_end(shardkv_cluster(**ONE), nursery, None)
+
+
+async def cancel_a_workload_at_the_end(block, nursery, pause_s):
+    async def keep(task_status):
+        with scope:
+            await keep_a_workload(cluster, task_status=task_status)
+
+    scope = trio.CancelScope()
+    async with block as cluster:
+        await nursery.start(keep)
+        scope.cancel()
+        if pause_s is not None:
+            await trio.sleep(pause_s)
+    assert final_checks(cluster) == 1 and not cluster._faults.workloads
+
+
+@pytest.fixture
+async def cluster_without_final_checks(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        yield cluster
+    assert final_checks(cluster) == 0
+
+
+@pytest.fixture
+async def busy_cluster(cluster_without_final_checks, nursery):
+    await nursery.start(keep_a_workload, cluster_without_final_checks)
+
+
+@pytest.mark.medium
+@pytest.mark.xfail(raises=KeyError, strict=True, reason="the test's own error must be the only one")
+async def test_a_failing_test_skips_the_checks_of_a_workload_in_a_fixture(busy_cluster):
+    raise KeyError
+
+
+@pytest.mark.medium
+async def test_a_workload_that_is_cancelled_before_its_first_move_still_checks_one(world):
+    cluster = await start_cluster(world, **ONE | {"groups": 2})
+    before = (await cluster.controller_client().routing()).current.num
+    with trio.CancelScope() as scope:
+        scope.cancel()
+        await keep_a_workload(cluster, reconfigure=True)
+    assert (await cluster.controller_client().routing()).current.num == before + 1
