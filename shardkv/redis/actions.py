@@ -18,7 +18,18 @@ from shardkv.machine.reasons import is_sum_overflow_reason
 from shardkv.raftlog.codec import too_many_items_message
 from shardkv.raftlog.net.access import Role
 from shardkv.wire.limits import MAX_CBOR_ITEMS_PER_COMMAND, MAX_STEPS
-from shardkv.wire.protocol import Method, Put, SetStep, Step, Transact
+from shardkv.wire.protocol import (
+    AddStep,
+    AppendStep,
+    Check,
+    ExpireIfStep,
+    ExpireStep,
+    Method,
+    Put,
+    SetStep,
+    Step,
+    Transact,
+)
 from shardkv.wire.replies import StepResult, TxnOutcome
 
 # --- errors ----------------------------------------------------------------------------------------------------------
@@ -50,7 +61,7 @@ def redis_error_from_client_error(error: KvError) -> RedisError:
         case NotANumber():
             return RedisError(NOT_AN_INTEGER_ERROR)
         case Refused() if str(error).endswith(too_many_items_message(MAX_CBOR_ITEMS_PER_COMMAND)):
-            return RedisError("ERR too many commands with a condition for one transaction: 200 always fit")
+            return RedisError("ERR too many commands with a condition or an expiry for one transaction: 170 always fit")
         case SeveralShards():
             return RedisError("CROSSSLOT Keys in request don't hash to the same slot")
     return RedisError(f"ERR {error}")
@@ -146,6 +157,34 @@ def estimate_words_memory_bytes(words: Sequence[bytes]) -> int:
     return sum(map(len, words)) + ARGUMENT_OVERHEAD_BYTES * len(words)
 
 
+def new_version_step(key: bytes) -> Step:
+    """Make a step that gives an existing key a new version, and leaves its value and expiry. It creates a missing key.
+
+    A step that sets an expiry keeps the version, but the version is all that EXEC can check of a watched key.
+    """
+    return AppendStep(key, b"")
+
+
+def with_new_versions(steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Return `steps`, followed by one that gives a new version to each existing key of which they only set the expiry.
+
+    No check can see an expiry, so a key also gets a new version if the condition of its EXPIRE does not hold.
+    """
+    renewed = [
+        step.key for step in steps if type(step) is ExpireStep or (type(step) is ExpireIfStep and step.value is None)
+    ]
+    if not renewed:
+        return tuple(steps)
+    # Leaving out the keys that get a version anyway keeps room for more commands, such as the MSET and the EXPIREs of
+    # Django's `set_many`.
+    written = set[bytes]()
+    for step in steps:
+        parts = step.steps if isinstance(step, Transact) and not step.checks else (step,)
+        written.update(part.key for part in parts if isinstance(part, SetStep | AddStep | AppendStep))
+    keys = [key for key in dict.fromkeys(renewed) if key not in written]
+    return (*steps, *(Transact((Check(key),), (new_version_step(key),)) for key in keys))
+
+
 def join_steps(steps: Sequence[Step]) -> Put | Transact:
     """Combine `steps` into one write command: a plain `Put` if that is enough, otherwise a transaction."""
     if len(steps) == 1:
@@ -154,14 +193,14 @@ def join_steps(steps: Sequence[Step]) -> Put | Transact:
             return step
         if isinstance(step, SetStep) and step.ttl_ms is None:
             return Put(step.key, step.value)
-    return Transact((), tuple(steps))
+    return Transact((), with_new_versions(steps))
 
 
 def split_results(steps: Sequence[Step], result: int | TxnOutcome) -> StepResults:
     """Split the result of a command from `join_steps` into those of its steps."""
     if isinstance(result, int) or (len(steps) == 1 and isinstance(steps[0], Transact)):
         return [result]
-    return result.results
+    return result.results[: len(steps)]
 
 
 def build_replies(actions: Sequence[Action], results: StepResults) -> list[Any]:

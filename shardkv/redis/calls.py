@@ -23,6 +23,7 @@ from shardkv.redis.actions import (
     CommandSpec,
     RedisError,
     estimate_words_memory_bytes,
+    new_version_step,
     parse_integer,
 )
 from shardkv.redis.databases import DATABASE_KEY_PREFIX, database_of, prefix_of
@@ -226,15 +227,17 @@ class MultiCallCommandHandlers:
     async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
         """Run the script that extends a lock: add `ttl` ms to the ttl of `key`, or replace the ttl if `replace` is "1".
 
-        Returns 1, or 0 if the key does not have the value `token`, has no ttl, or has changed meanwhile. A new ttl of 0
-        or less changes nothing, and returns 1.
+        Returns 1, or 0 if the key does not have the value `token`, or has no ttl. A new ttl of 0 or less changes
+        nothing, and returns 1.
         """
-        row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
-        if row is None or row.value != token or row.ttl_ms is None:
-            return 0
-        ttl_ms = parse_integer(ttl) + (0 if replace == b"1" else row.ttl_ms)
-        if ttl_ms <= 0:
-            return 1
-        step = ExpireStep(key, min(ttl_ms, MAX_TTL_MS))
-        done = await client._transact(Transact((Check(key, version=row.version),), (step,)))
-        return int(done.held)
+        while True:
+            row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
+            if row is None or row.value != token or row.ttl_ms is None:
+                return 0
+            ttl_ms = parse_integer(ttl) + (0 if replace == b"1" else row.ttl_ms)
+            if ttl_ms <= 0:
+                return 1
+            steps = ExpireStep(key, min(ttl_ms, MAX_TTL_MS)), new_version_step(key)
+            # The check also fails if the holder has renewed its lock meanwhile, and the lock is then still its own.
+            if (await client._transact(Transact((Check(key, version=row.version),), steps))).held:
+                return 1

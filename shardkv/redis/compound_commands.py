@@ -19,6 +19,7 @@ from shardkv.redis.actions import (
     RedisError,
     build_replies,
     parse_integer,
+    with_new_versions,
 )
 from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.redis.connection import (
@@ -81,7 +82,7 @@ def exec_queued(runner: _RedisServerInterface, connection: Connection, *words: b
     commands, watched = multi.take_queued_for_exec(connection, words)
     actions = multi.queued_to_actions(connection, commands)
     checks = tuple(Check(key, version) for key, version in watched.items())
-    command = Transact(checks, tuple(step for action in actions for step in action.steps))
+    command = Transact(checks, with_new_versions([step for action in actions for step in action.steps]))
     if not (checks or command.steps):  # no key is involved, so no group need be asked
         return build_replies(actions, [])
     if len(checks) + len(command.steps) > MAX_STEPS:  # no group would take it

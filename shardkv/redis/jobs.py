@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
+from math import inf
 from typing import Any
+
+import trio
 
 from shardkv.client.api import Client
 from shardkv.client.in_flight import call_each_concurrently
@@ -21,6 +24,7 @@ from shardkv.redis.actions import (
     split_results,
 )
 from shardkv.wire.arguments import key_bytes
+from shardkv.wire.limits import MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_ROWS, MAX_STEPS
 from shardkv.wire.protocol import (
     DeleteStep,
     ExpiryStep,
@@ -35,13 +39,23 @@ from shardkv.wire.replies import (
 )
 
 KEYS_PER_READ_BATCH = 64
-"""How many keys to read at a time."""
+"""How many keys to read at a time, unless more of them must be read at one moment."""
 MAX_STEPS_PER_TRANSACTION = 128
-"""The most steps that a job puts into one transaction. A nested transaction counts as one step, and is never split."""
+"""The most steps of several actions that a job puts into one transaction. One action may have `MAX_STEPS`."""
 
 
 class ReplyTooLarge(RedisError):
     """The values of some reads have more than `MAX_BATCH_REPLY_BYTES`."""
+
+
+def _value_bytes(rows: Iterable[KeyRead | None]) -> int:
+    return sum(len(row.value) for row in rows if row)
+
+
+async def _read_key(client: Client, key: bytes) -> KeyRead | None:
+    """Read one key. Unlike GET_MANY, this follows a shard that has moved, and waits for a key that is expiring."""
+    row = decode_get_reply(await client._read(Method.GET, [key], key))
+    return None if row is None else KeyRead(*row)
 
 
 async def _read_leading_keys(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
@@ -55,17 +69,30 @@ async def _read_leading_keys(client: Client, keys: Sequence[bytes]) -> list[KeyR
         # Empty if this group does not serve the first key.
         if rows := decode_read_reply(reply, get_many_partial_reads_of):
             return rows
-    reply = await client._read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
-    row = decode_get_reply(reply)
-    return [None if row is None else KeyRead(*row)]
+    return [await _read_key(client, keys[0])]
+
+
+async def _read_at_one_moment(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
+    """Like `_read_leading_keys` for keys of one shard, but read fewer than all only if their values are too large."""
+    deadline = trio.current_time() + (client.deadline_s or inf)
+    while len(rows := await _read_leading_keys(client, keys)) < len(keys):
+        # The reply has ended before this key because it was full, the key is expiring, or the shard is moving. Reading
+        # the key alone shows the first cause, and waits for the end of the others.
+        following = await _read_key(client, keys[len(rows)])
+        if _value_bytes([*rows, following]) >= MAX_PAGE_BYTES:
+            break
+        if trio.current_time() >= deadline:
+            raise Unavailable("the keys could not be read at one moment, because one of them was always expiring")
+    return rows
 
 
 class ActionBatch:
     """A batch of actions of one kind, which run through a shardkv client.
 
     In each shard, the steps of writes go into one or more transactions, in the order of the actions. There is no order
-    between shards, so several actions that write must be in one shard. Only steps that are transactions themselves are
-    all or nothing across several keys. When `gone` returns true, nobody wants the replies, and nothing more is read.
+    between shards, so several actions that write must be in one shard. An action whose keys are in one shard reads or
+    writes them at one moment, unless they are too many or too large for one request. When `gone` returns true, nobody
+    wants the replies, and nothing more is read.
     """
 
     def __init__(self, client: Client, actions: Sequence[Action], gone: Callable[[], bool] = lambda: False) -> None:
@@ -78,14 +105,21 @@ class ActionBatch:
         """The errors, by the numbers of the actions."""
         self._size = 0
         """The total size of the values that were read so far, in bytes."""
+        self._together: set[int] = set()
+        """The numbers of the actions whose keys are still to be read at one moment."""
+        self._done: set[int] = set()
+        """The numbers of the actions that `_find_keys_together` has answered."""
 
     async def replies(self) -> list[Any]:
         """Do the actions, and return their replies. Raises `ReplyTooLarge`."""
         # All actions of a job are of one kind. `read` is the method that reads their keys, or None if they write.
         match self._actions[0].read:
             case Method.GET:
+                await self._find_actions_in_one_shard()
                 await self._get_all()
             case Method.TTL:
+                await self._find_actions_in_one_shard()
+                await self._find_keys_together()
                 for part in self._read_batches():
                     await call_each_concurrently(part, self._find_ttl)
             case _:
@@ -106,13 +140,41 @@ class ActionBatch:
             replies.append(redis_error_from_client_error(error))
         return replies
 
-    def _read_batches(self) -> Iterator[list[int]]:
-        """Yield the indexes of the steps to read, in batches. The steps of actions that have failed are left out."""
-        for at in range(0, len(self._steps), KEYS_PER_READ_BATCH):
-            if self._gone():
+    async def _find_actions_in_one_shard(self) -> None:
+        """Fill `_together` with the actions that read several keys which one request can name."""
+        for number, action in enumerate(self._actions):
+            keys = [step.key for step in action.steps]
+            if action.needs_ttl or not 1 < len(keys) <= MAX_PAGE_ROWS or max(map(len, keys)) > MAX_KEY_BYTES:
+                continue
+            try:
+                shards = await self._client._shards()
+            except KvError as error:
+                self._fail(range(len(self._actions)), error)
                 return
-            part = range(at, min(at + KEYS_PER_READ_BATCH, len(self._steps)))
-            yield [number for number in part if self._steps[number][0] not in self._errors]
+            if len({shard_of(key, shards) for key in keys}) == 1:
+                self._together.add(number)
+
+    def _owner(self, number: int) -> int:
+        """Return the number of the action that the step with the index `number` belongs to."""
+        return self._steps[number][0]
+
+    def _keys(self, numbers: Iterable[int]) -> list[bytes]:
+        return [self._steps[number][1].key for number in numbers]
+
+    def _read_batches(self) -> Iterator[list[int]]:
+        """Yield the indexes of the steps to read, in batches that divide no action of `_together`. The steps of actions
+        that have failed or are done are left out."""
+        part: list[int] = []
+        for number, (owner, _) in enumerate(self._steps):
+            must_follow = owner in self._together and part and self._owner(part[-1]) == owner
+            if len(part) >= KEYS_PER_READ_BATCH and not must_follow:
+                yield part
+                part = []
+            if not part and self._gone():
+                return
+            if owner not in self._errors and owner not in self._done:
+                part.append(number)
+        yield part
 
     def _fail(self, owners: Iterable[int], error: KvError) -> None:
         """Record `error` for the actions with the indexes `owners`. An earlier `Maybe` is not replaced."""
@@ -138,14 +200,43 @@ class ActionBatch:
     async def _get_in_group(self, numbers: Sequence[int]) -> None:
         while numbers and self._size <= MAX_BATCH_REPLY_BYTES:
             try:
-                rows = await _read_leading_keys(self._client, [self._steps[number][1].key for number in numbers])
+                rows = await self._read_leading_steps(numbers)
             except KvError as error:
-                self._fail([self._steps[number][0] for number in numbers], error)
+                self._fail(map(self._owner, numbers), error)
                 return
             for number, row in zip(numbers, rows, strict=False):
                 self._results[number] = row
-                self._size += len(row.value) if row else 0
+            self._size += _value_bytes(rows)
             numbers = numbers[len(rows) :]
+
+    async def _read_leading_steps(self, numbers: Sequence[int]) -> list[KeyRead | None]:
+        """Read the keys of the first few of these steps, and divide no action of `_together` that fits one reply."""
+        asked = numbers[:MAX_PAGE_ROWS]
+        rows = await _read_leading_keys(self._client, self._keys(asked))
+        if len(rows) == len(numbers) or (divided := self._owner(numbers[len(rows)])) not in self._together:
+            return rows
+        if self._owner(numbers[0]) != divided:  # it begins the next request
+            return rows[: list(map(self._owner, numbers)).index(divided)]
+        self._together.remove(divided)
+        return await _read_at_one_moment(self._client, self._keys(n for n in numbers if self._owner(n) == divided))
+
+    async def _find_keys_together(self) -> None:
+        """Answer each EXISTS of `_together` from one moment. That takes reading the values, so one with large values is
+        left to `_find_ttl`."""
+        for owner, steps in groupby(range(len(self._steps)), self._owner):
+            if owner not in self._together or self._gone():
+                continue
+            numbers = list(steps)
+            try:
+                rows = await _read_at_one_moment(self._client, self._keys(numbers))
+            except KvError as error:
+                self._fail(self._together - self._done, error)
+                break
+            if len(rows) == len(numbers):
+                self._done.add(owner)
+                for number, row in zip(numbers, rows, strict=True):
+                    self._results[number] = row and KeyRead(b"", row.version)
+        self._together.clear()
 
     async def _find_ttl(self, number: int) -> None:
         owner, step = self._steps[number]
@@ -175,11 +266,11 @@ class ActionBatch:
     async def _write(self, numbers: Sequence[int]) -> None:
         """Do the steps in one shard. Only a DEL may be split over several transactions."""
         part: list[int] = []
-        for _, group in groupby(numbers, lambda number: self._steps[number][0]):
+        for _, group in groupby(numbers, self._owner):
             steps = list(group)
-            for at in range(0, len(steps), MAX_STEPS_PER_TRANSACTION):
-                piece = steps[at : at + MAX_STEPS_PER_TRANSACTION]
-                if len(part) + len(piece) > MAX_STEPS_PER_TRANSACTION:
+            for at in range(0, len(steps), MAX_STEPS):
+                piece = steps[at : at + MAX_STEPS]
+                if part and len(part) + len(piece) > MAX_STEPS_PER_TRANSACTION:
                     await self._transact(part)
                     part = []
                 part += piece
@@ -187,7 +278,7 @@ class ActionBatch:
 
     async def _transact(self, numbers: Sequence[int]) -> None:
         """Do these steps in one transaction, and store their results or errors. If it is refused, try its parts."""
-        owners = dict.fromkeys(self._steps[number][0] for number in numbers)
+        owners = dict.fromkeys(map(self._owner, numbers))
         steps = [self._steps[number][1] for number in numbers]
         client = self._client
         # A single SET without a ttl becomes a plain `Put`, and all else a transaction.
@@ -215,8 +306,8 @@ class ActionBatch:
         if len(by_action) > 1:  # only the wrong command is to get the error
             return list(by_action.values())
         only_deletes = all(isinstance(self._steps[number][1], DeleteStep) for number in numbers)
-        # A transaction may read only so many bytes, and the values that it deletes count. DEL need not be atomic,
-        # unlike the other writes.
+        # A transaction may read only so many bytes, and the values that it deletes count. A DEL beyond that limit is
+        # done in parts, unlike the other writes.
         if only_deletes and len(numbers) > 1:
             half = len(numbers) // 2
             return [numbers[:half], numbers[half:]]
@@ -241,13 +332,7 @@ async def read_atomically(client: Client, keys: Sequence[bytes]) -> list[KeyRead
     if len({shard_of(key_bytes(key), shards) for key in keys}) > 1:
         raise SeveralShards("the keys are in several shards")
     distinct = list(dict.fromkeys(keys))
-    for _ in range(2):  # the first attempt may only find out where the shard is now
-        found = dict(zip(distinct, await _read_leading_keys(client, distinct), strict=False))
-        if (
-            len(found) == len(distinct)
-            and sum(len(row.value) for key in keys if (row := found[key])) <= MAX_BATCH_REPLY_BYTES
-        ):
-            return [found[key] for key in keys]
-    raise RedisError(
-        "ERR the keys cannot be read at one moment: their values have more than 1 MiB, or their shard moves"
-    )
+    found = dict(zip(distinct, await _read_at_one_moment(client, distinct), strict=False))
+    if len(found) < len(distinct) or _value_bytes(map(found.get, keys)) > MAX_BATCH_REPLY_BYTES:
+        raise RedisError("ERR the keys cannot be read at one moment: their values have more than 1 MiB")
+    return [found[key] for key in keys]

@@ -11,6 +11,7 @@ from shardkv.redis.actions import (
     RedisError,
     StepResults,
     Unsupported,
+    new_version_step,
     parse_integer,
 )
 from shardkv.redis.commands import one_if_checks_held, set_if_equal
@@ -33,7 +34,7 @@ def _release_lock(key: bytes, token: bytes) -> Action:
 def _renew_lock(key: bytes, token: bytes, ttl: bytes) -> Action:
     """Make the action that resets the ttl of the lock `key` to `ttl` ms, if it still has the caller's `token`. A `ttl`
     of 0 or less changes nothing."""
-    steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := parse_integer(ttl)) > 0 else ()
+    steps = (ExpireStep(key, ttl_ms), new_version_step(key)) if (ttl_ms := parse_integer(ttl)) > 0 else ()
     return Action((Transact((Check(key, value=token),), steps),), one_if_checks_held)
 
 

@@ -469,7 +469,10 @@ def _check_summary_fits_level(shard: Any, num: Any, summary: Any, level: int) ->
 
 
 def _any_step_grows(command: Transact) -> bool:
-    return any(STEP_SPECS[type(step)].grows(step) for step in (*command.steps, *command.otherwise))
+    # Appending nothing to a key that exists only gives it a new version, as the Redis port does for a new expiry.
+    harmless = [AppendStep(check.key, b"") for check in command.checks if check.version != 0]
+    steps = [step for step in command.steps if type(step) is not AppendStep or step not in harmless]
+    return any(STEP_SPECS[type(step)].grows(step) for step in (*steps, *command.otherwise))
 
 
 def _specs_by_class(*kinds: CommandOrStepSpec) -> dict[type, CommandOrStepSpec]:

@@ -172,7 +172,7 @@ class Commands:
 
 IMPOSSIBLE = ("ERR value is not an integer or out of range", "ERR increment or decrement would overflow")
 COUNTERS = ("INCR", "DECR", "INCRBY", "DECRBY")
-UNNOTICED = ("EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT", "PERSIST", "GETEX")
+EXPIRY_COMMANDS = ("EXPIRE", "PEXPIRE", "EXPIREAT", "PEXPIREAT", "PERSIST", "GETEX")
 STATE = [[name, key] for name in ("GET", "PEXPIRETIME") for key in KEYS]
 """Commands of one kind stand together, because our port then needs only one request to its group for them."""
 
@@ -241,13 +241,16 @@ class Pair:
 
     @staticmethod
     def _listed(between: list[str], queued: list[list[str]], ours: Any, theirs: Any) -> str:
+        name, *words = map(str.upper, between)
+        conditional = name == "PERSIST" or (name in EXPIRY_COMMANDS and {"PERSIST", *EXPIRE} & {*words[1:]})
+        if conditional and ours in (("*", "-1"), ("_", "")):  # aborted, in RESP2 and RESP3
+            return "even if it changes nothing"
         if type(theirs[1]) is list:
             failed = [reply for words, reply in zip(queued, theirs[1], strict=True) if words[0].upper() in COUNTERS]
             return "aborts the whole transaction" if ours[1] in IMPOSSIBLE and ours in failed else ""
-        name, *words = map(str.upper, between)
         already_over = name == "SET" and {"EXAT", "PXAT"} & {*words} and {"1", "1000"} & {*words[3:]}
         not_aborted = theirs[0] != "-" and (type(ours[1]) is list or ours[1] in IMPOSSIBLE)
-        return "`WATCH` does not notice" if not_aborted and (name in UNNOTICED or already_over) else ""
+        return "`WATCH` does not notice" if not_aborted and already_over else ""
 
 
 def compare(

@@ -32,7 +32,7 @@ from shardkv.redis.calls import MultiCallCommandHandlers
 from shardkv.redis.commands import build_key_command_table
 from shardkv.redis.connection import MAX_COMMANDS_BEFORE_AUTH, Connection, TotalBufferLimit
 from shardkv.redis.connection_commands import MAX_CLIENT_NAME_BYTES
-from shardkv.redis.jobs import KEYS_PER_READ_BATCH, MAX_STEPS_PER_TRANSACTION, ActionBatch
+from shardkv.redis.jobs import KEYS_PER_READ_BATCH, ActionBatch
 from shardkv.redis.patterns import MAX_PATTERN_BYTES, compile_glob
 from shardkv.redis.protocol import (
     MAX_COMMAND_BYTES_BEFORE_AUTH,
@@ -224,7 +224,7 @@ def test_many_keys_are_read_some_at_a_time(shared: Cluster, monkeypatch: pytest.
     monkeypatch.setattr(jobs, "call_each_concurrently", counted)
     with redis_client(shared) as client:
         client.set("a", 1)
-        assert client.exists(*["a"] * 300) == 300
+        assert client.exists(*["a", "in another shard"] * 150) == 150
         assert max(sizes) <= KEYS_PER_READ_BATCH
         assert raw_reply(client, "WATCH", *range(MAX_STEPS + 1)).startswith("a client can watch at most")
 
@@ -265,9 +265,7 @@ def test_a_transaction_ends_between_two_commands() -> None:
 
 def test_a_delete_that_is_partly_done_does_not_say_that_nothing_was() -> None:
     client: Any = OneShard(lasts=1)
-    action = build_key_command_table(int)[b"DEL"].do(
-        *(b"%d" % number for number in range(MAX_STEPS_PER_TRANSACTION + 1))
-    )
+    action = build_key_command_table(int)[b"DEL"].do(*(b"%d" % number for number in range(MAX_STEPS + 1)))
     [reply] = trio.run(ActionBatch(client, [action]).replies)
     assert str(reply).startswith("MAYBE ")
 
