@@ -100,7 +100,7 @@ class Action(NamedTuple):
 
     If `read` is GET or TTL, all steps only read, and `GetStep`s need only what that method returns. `needs_ttl` means
     that the reply says when a key expires. `loud` means that the library that sends the command hides ordinary errors
-    (see `as_loading_error`).
+    (see `as_loading_error`). `drops_values` means that the reply says only which keys exist.
     """
 
     steps: tuple[Step, ...]
@@ -108,6 +108,7 @@ class Action(NamedTuple):
     read: Method | None = None
     needs_ttl: bool = False
     loud: bool = False
+    drops_values: bool = False
 
 
 class QueuedCommand(NamedTuple):

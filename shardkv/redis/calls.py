@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, OrderedDict
 from itertools import zip_longest
+from math import inf
 from random import SystemRandom
 from typing import Any
 
@@ -230,7 +231,8 @@ class MultiCallCommandHandlers:
         Returns 1, or 0 if the key does not have the value `token`, or has no ttl. A new ttl of 0 or less changes
         nothing, and returns 1.
         """
-        while True:
+        deadline = trio.current_time() + (client.deadline_s or inf)
+        while trio.current_time() < deadline:
             row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
             if row is None or row.value != token or row.ttl_ms is None:
                 return 0
@@ -241,3 +243,4 @@ class MultiCallCommandHandlers:
             # The check also fails if the holder has renewed its lock meanwhile, and the lock is then still its own.
             if (await client._transact(Transact((Check(key, version=row.version),), steps))).held:
                 return 1
+        raise Unavailable("the lock was renewed by another call each time")

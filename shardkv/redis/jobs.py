@@ -107,8 +107,8 @@ class ActionBatch:
         """The total size of the values that were read so far, in bytes."""
         self._together: set[int] = set()
         """The numbers of the actions whose keys are still to be read at one moment."""
-        self._done: set[int] = set()
-        """The numbers of the actions that `_find_keys_together` has answered."""
+        self._dropped_size = 0
+        """The total size of the values that were read only to see that their keys exist, in bytes."""
 
     async def replies(self) -> list[Any]:
         """Do the actions, and return their replies. Raises `ReplyTooLarge`."""
@@ -118,8 +118,6 @@ class ActionBatch:
                 await self._find_actions_in_one_shard()
                 await self._get_all()
             case Method.TTL:
-                await self._find_actions_in_one_shard()
-                await self._find_keys_together()
                 for part in self._read_batches():
                     await call_each_concurrently(part, self._find_ttl)
             case _:
@@ -144,7 +142,7 @@ class ActionBatch:
         """Fill `_together` with the actions that read several keys which one request can name."""
         for number, action in enumerate(self._actions):
             keys = [step.key for step in action.steps]
-            if action.needs_ttl or not 1 < len(keys) <= MAX_PAGE_ROWS or max(map(len, keys)) > MAX_KEY_BYTES:
+            if not 1 < len(keys) <= MAX_PAGE_ROWS or max(map(len, keys)) > MAX_KEY_BYTES:
                 continue
             try:
                 shards = await self._client._shards()
@@ -163,7 +161,7 @@ class ActionBatch:
 
     def _read_batches(self) -> Iterator[list[int]]:
         """Yield the indexes of the steps to read, in batches that divide no action of `_together`. The steps of actions
-        that have failed or are done are left out."""
+        that have failed are left out."""
         part: list[int] = []
         for number, (owner, _) in enumerate(self._steps):
             must_follow = owner in self._together and part and self._owner(part[-1]) == owner
@@ -172,7 +170,7 @@ class ActionBatch:
                 part = []
             if not part and self._gone():
                 return
-            if owner not in self._errors and owner not in self._done:
+            if owner not in self._errors:
                 part.append(number)
         yield part
 
@@ -199,14 +197,29 @@ class ActionBatch:
 
     async def _get_in_group(self, numbers: Sequence[int]) -> None:
         while numbers and self._size <= MAX_BATCH_REPLY_BYTES:
+            first = self._owner(numbers[0])
+            # An EXISTS that cannot be read at one moment has no use for large values, and a TTL request brings none.
+            if (
+                self._actions[first].drops_values
+                and first not in self._together
+                and self._dropped_size >= MAX_PAGE_BYTES
+            ):
+                part = [number for number in numbers[:KEYS_PER_READ_BATCH] if self._owner(number) == first]
+                await call_each_concurrently(part, self._find_ttl)
+                numbers = numbers[len(part) :]
+                continue
             try:
                 rows = await self._read_leading_steps(numbers)
             except KvError as error:
                 self._fail(map(self._owner, numbers), error)
                 return
             for number, row in zip(numbers, rows, strict=False):
-                self._results[number] = row
-            self._size += _value_bytes(rows)
+                if row and self._actions[self._owner(number)].drops_values:
+                    self._dropped_size += len(row.value)
+                    self._results[number] = KeyRead(b"", row.version)
+                else:
+                    self._size += len(row.value) if row else 0
+                    self._results[number] = row
             numbers = numbers[len(rows) :]
 
     async def _read_leading_steps(self, numbers: Sequence[int]) -> list[KeyRead | None]:
@@ -219,24 +232,6 @@ class ActionBatch:
             return rows[: list(map(self._owner, numbers)).index(divided)]
         self._together.remove(divided)
         return await _read_at_one_moment(self._client, self._keys(n for n in numbers if self._owner(n) == divided))
-
-    async def _find_keys_together(self) -> None:
-        """Answer each EXISTS of `_together` from one moment. That takes reading the values, so one with large values is
-        left to `_find_ttl`."""
-        for owner, steps in groupby(range(len(self._steps)), self._owner):
-            if owner not in self._together or self._gone():
-                continue
-            numbers = list(steps)
-            try:
-                rows = await _read_at_one_moment(self._client, self._keys(numbers))
-            except KvError as error:
-                self._fail(self._together - self._done, error)
-                break
-            if len(rows) == len(numbers):
-                self._done.add(owner)
-                for number, row in zip(numbers, rows, strict=True):
-                    self._results[number] = row and KeyRead(b"", row.version)
-        self._together.clear()
 
     async def _find_ttl(self, number: int) -> None:
         owner, step = self._steps[number]
@@ -308,7 +303,7 @@ class ActionBatch:
         only_deletes = all(isinstance(self._steps[number][1], DeleteStep) for number in numbers)
         # A transaction may read only so many bytes, and the values that it deletes count. A DEL beyond that limit is
         # done in parts, unlike the other writes.
-        if only_deletes and len(numbers) > 1:
+        if only_deletes and len(numbers) > 1 and max(map(len, self._keys(numbers))) <= MAX_KEY_BYTES:
             half = len(numbers) // 2
             return [numbers[:half], numbers[half:]]
         return []

@@ -1,5 +1,7 @@
 """The commands on several keys of one shard happen at one moment, and WATCH notices a new expiry."""
 
+from collections import Counter
+
 import pytest
 import redis
 import trio
@@ -35,6 +37,7 @@ class BusyShard:
         self._router = self
         self.expiring, self.size = set(expiring), size
         self.requests = 0
+        self.methods = Counter()
         self.written = []
 
     def owner(self, key):
@@ -49,6 +52,7 @@ class BusyShard:
     async def _read(self, method, args, key):
         await trio.lowlevel.checkpoint()
         self.requests += 1
+        self.methods[method] += 1
         if method is Method.TTL:
             return Reply(Code.OK, [None])
         if method is Method.GET:
@@ -96,11 +100,24 @@ def test_a_pipeline_of_small_mgets_is_one_request():
     assert client.requests == 1
 
 
-def test_exists_reads_one_moment_unless_the_values_are_large():
+def test_exists_reads_one_moment_and_a_pipeline_of_them_is_one_request():
     client = BusyShard()
-    assert replies(client, (b"EXISTS", keys(100))) == [100]
+    assert replies(client, *[(b"EXISTS", keys(2))] * 20, (b"EXISTS", keys(100))) == [2] * 20 + [100]
     assert client.requests == 1
-    assert replies(BusyShard(size=400_000), (b"EXISTS", keys(100))) == [100]
+
+
+def test_exists_stops_reading_values_that_are_large():
+    client = BusyShard(size=400_000)
+    assert replies(client, (b"EXISTS", keys(100))) == [100]
+    assert client.methods[Method.TTL] > 90
+
+
+def test_a_del_with_a_key_that_is_too_long_deletes_nothing(shared):
+    with redis_client(shared) as client:
+        client.set("kept", 1)
+        with pytest.raises(redis.ResponseError, match="at most 400"):
+            client.delete("kept", "x" * 5000)
+        assert client.exists("kept")
 
 
 async def test_keys_of_which_one_is_always_expiring_are_not_read_for_ever(autojump_clock):

@@ -218,14 +218,14 @@ def test_many_keys_are_read_some_at_a_time(shared: Cluster, monkeypatch: pytest.
     sizes: list[int] = []
 
     async def counted(keys: Any, call: Any) -> Any:
-        sizes.append(len(keys))
+        sizes.append(len(keys := list(keys)))
         return await call_each_concurrently(keys, call)
 
     monkeypatch.setattr(jobs, "call_each_concurrently", counted)
     with redis_client(shared) as client:
-        client.set("a", 1)
+        client.set("a", bytes(600_000))  # EXISTS reads small values, with one request for many
         assert client.exists(*["a", "in another shard"] * 150) == 150
-        assert max(sizes) <= KEYS_PER_READ_BATCH
+        assert 1 < max(sizes) <= KEYS_PER_READ_BATCH
         assert raw_reply(client, "WATCH", *range(MAX_STEPS + 1)).startswith("a client can watch at most")
 
 
