@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import operator
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from shardkv.store.directory import chown_new_paths_like_parent, sync_descriptor
 
+RunSync = Callable[[Callable[[], None]], None]
+"""A function through which each sync is called, so that a caller can do something around it, or leave it out."""
 
-def write_file_atomically(file: Path, data: bytes, mode: int) -> None:
+
+def write_file_atomically(file: Path, data: bytes, mode: int, run_sync: RunSync = operator.call) -> None:
     """Write `data` to a new file that has `mode` from the start, sync it, and rename it to `file`. The caller must sync
     the directory. Raises `OSError`."""
     unfinished = file.with_suffix(".new")
@@ -20,7 +25,7 @@ def write_file_atomically(file: Path, data: bytes, mode: int) -> None:
         with os.fdopen(handle, "wb") as output:
             output.write(data)
             output.flush()
-            sync_descriptor(handle)
+            run_sync(lambda: sync_descriptor(handle))
         unfinished.rename(file)
     except OSError:
         with suppress(OSError):

@@ -5,39 +5,48 @@ that fails or hangs must not hold up the peer or end it.
 
 **The rules**: a power cut leaves each file with its old or its new contents. The epoch vouches for the list of tokens,
 so it is written only when that list is durable.
+
+**The exception**: a stop must not forget a revocation or the retirement, and cannot wait for a slow disk forever. So
+these two files then get their names without a sync. A power cut may leave them empty, which lets nobody in: an
+unreadable list has no tokens, and an empty marker is a marker.
 """
 
 from __future__ import annotations
 
+import operator
+import threading
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import trio
 
-from shardkv.peer.atomic_file import write_file_atomically
-from shardkv.places import EPOCH_FILE
+from shardkv.peer.atomic_file import RunSync, write_file_atomically
+from shardkv.places import EPOCH_FILE, GROUP_RETIRED_FILE
 from shardkv.store.directory import sync_directory, sync_file
 
 TOKEN_LIST_FILE = "tokens"
+_FILES_THAT_KEEP_OUT = (TOKEN_LIST_FILE, GROUP_RETIRED_FILE)
 WRITE_RETRY_PAUSE_S = 2.0
 """The pause after a write has failed."""
 FINISH_TIMEOUT_S = 3.0
-"""How long a replica that ends waits for its small files."""
+"""How long a replica that ends waits for its small files to be durable, and then again for writes without a sync."""
 
 
-def replace_small_file(file: Path, data: bytes, *, always_rewrite: bool = False) -> None:
+def replace_small_file(
+    file: Path, data: bytes, *, always_rewrite: bool = False, run_sync: RunSync = operator.call
+) -> None:
     """Make `data` the durable contents of `file`. If it has them already, only sync it. Raises `OSError`."""
     # Whoever has a verifier could impersonate a server, and learn the token of a client that connects to it.
     is_secret = file.name == TOKEN_LIST_FILE
     if always_rewrite or not _has_contents(file, data):
-        write_file_atomically(file, data, 0o600 if is_secret else 0o666)
+        write_file_atomically(file, data, 0o600 if is_secret else 0o666, run_sync)
     else:
         if is_secret and file.stat().st_mode & 0o077:
             with suppress(OSError):  # it is another user's, or its file system has no modes
                 file.chmod(0o600)
-        sync_file(file)  # an older release has not synced it, and a killed peer may not have synced its name
-    sync_directory(file.parent)
+        run_sync(lambda: sync_file(file))  # whoever wrote it may not have synced it, or its name
+    run_sync(lambda: sync_directory(file.parent))
 
 
 def _has_contents(file: Path, data: bytes) -> bool:
@@ -47,7 +56,9 @@ def _has_contents(file: Path, data: bytes) -> bool:
         return False
 
 
-def _replace_all(directory: Path, contents: Mapping[str, bytes], failed_before: Collection[str]) -> dict[str, OSError]:
+def _replace_all(
+    directory: Path, contents: Mapping[str, bytes], failed_before: Collection[str], run_sync: RunSync
+) -> dict[str, OSError]:
     """Replace the files with these names. Return the reason for each one that is not durable."""
     errors: dict[str, OSError] = {}
     for name in sorted(contents, key=lambda name: name == EPOCH_FILE):  # the epoch comes last
@@ -56,7 +67,9 @@ def _replace_all(directory: Path, contents: Mapping[str, bytes], failed_before: 
             continue
         try:
             # After a sync has failed, a second sync of the same file can succeed without writing anything.
-            replace_small_file(directory / name, contents[name], always_rewrite=name in failed_before)
+            replace_small_file(
+                directory / name, contents[name], always_rewrite=name in failed_before, run_sync=run_sync
+            )
         except OSError as error:
             errors[name] = error
     return errors
@@ -72,8 +85,11 @@ class SmallFiles:
         self._directory = directory
         self._pending: dict[str, bytes] = {}
         self._errors: dict[str, OSError] = {}
-        # An abandoned thread keeps its place in the limiter until it ends, so it cannot overtake a later write.
+        # An abandoned thread keeps its place in the limiter until it ends, so a disk that hangs collects no threads.
         self._one_thread = trio.CapacityLimiter(1)
+        self._changing_files = threading.Lock()
+        """Held by a thread that writes, except while it syncs. A thread that gets it and was abandoned changes nothing
+        more, so it cannot overtake a later write."""
         self._tasks: trio.Nursery | None = None
         self._has_task = False
         self._trouble: Callable[[str], None] = lambda text: None
@@ -93,13 +109,17 @@ class SmallFiles:
         self._start_task_if_needed()
 
     async def finish(self) -> None:
-        """Try once more to write what is left, for at most `FINISH_TIMEOUT_S`. The `tasks` must have ended."""
+        """Try once more to write what is left, for at most twice `FINISH_TIMEOUT_S`. The `tasks` must have ended."""
         self._tasks = None
         if self._pending:
             with trio.move_on_after(FINISH_TIMEOUT_S) as waiting:
                 await self._write_pending()
             if waiting.cancelled_caught:
                 self._trouble(f"no longer waits for a write that hangs: {', '.join(self._pending)}")
+        # They stay pending, so a next replica of this process makes them durable. So does the next start, for the list.
+        if vital := {name: data for name, data in self._pending.items() if name in _FILES_THAT_KEEP_OUT}:
+            with trio.move_on_after(FINISH_TIMEOUT_S):
+                await trio.to_thread.run_sync(self._write, vital, (), lambda sync: None, abandon_on_cancel=True)
 
     def _start_task_if_needed(self) -> None:
         if self._pending and self._tasks is not None and not self._has_task:
@@ -117,7 +137,7 @@ class SmallFiles:
         # A file stays pending until it is durable: `read` needs it, and nobody learns how an abandoned write ends.
         batch = dict(self._pending)
         errors = await trio.to_thread.run_sync(
-            _replace_all, self._directory, batch, self._errors, abandon_on_cancel=True, limiter=self._one_thread
+            self._write, batch, self._errors, self._sync_unlocked, abandon_on_cancel=True, limiter=self._one_thread
         )
         for name, data in batch.items():
             if name not in errors and self._pending[name] == data:
@@ -126,3 +146,18 @@ class SmallFiles:
             name, error = next(iter(errors.items()))
             self._trouble(f"cannot write {self._directory / name}, so a restart may find it outdated: {error.strerror}")
         self._errors = errors
+
+    def _write(
+        self, batch: Mapping[str, bytes], failed_before: Collection[str], run_sync: RunSync
+    ) -> dict[str, OSError]:
+        with self._changing_files:
+            trio.from_thread.check_cancelled()
+            return _replace_all(self._directory, batch, failed_before, run_sync)
+
+    def _sync_unlocked(self, sync: Callable[[], None]) -> None:
+        self._changing_files.release()
+        try:
+            sync()
+        finally:
+            self._changing_files.acquire()
+            trio.from_thread.check_cancelled()  # also after an error, or its clean-up would delete a later write's file

@@ -94,12 +94,12 @@ LISTS = (
     Mutant(
         "small-file-not-synced",
         "a new list takes the file's name before its contents are durable",
-        (Edit("shardkv.peer.atomic_file", "            sync_descriptor(handle)\n", ""),),
+        (Edit("shardkv.peer.atomic_file", "            run_sync(lambda: sync_descriptor(handle))\n", ""),),
     ),
     Mutant(
         "small-file-name-not-synced",
         "a power cut brings the old list back: the directory was not synced",
-        (Edit(_SMALL_FILES, "    sync_directory(file.parent)\n", ""),),
+        (Edit(_SMALL_FILES, "    run_sync(lambda: sync_directory(file.parent))\n", ""),),
     ),
     Mutant(
         "epoch-before-its-list",

@@ -36,12 +36,12 @@ class Disk:
         self.works, self.failing, self.begun = threading.Event(), set(), []
         self.works.set()
 
-    def write(self, file, data, mode):
+    def write(self, file, data, mode, run_sync):
         self.begun.append(file.name)
         self.works.wait(LIMIT_S)
         if file.name in self.failing:
             raise OSError(errno.ENOSPC, "No space left on device")
-        atomic_file.write_file_atomically(file, data, mode)
+        atomic_file.write_file_atomically(file, data, mode, run_sync)
 
 
 @pytest.fixture
@@ -161,6 +161,54 @@ async def test_what_is_being_written_is_read_and_a_newer_list_follows_it(tmp_pat
         files.store("tokens", b"second")
         disk.works.set()
     assert (seen, contents(tmp_path / "tokens")) == (b"first", b"second")
+
+
+@pytest.mark.parametrize("slow", ["the old list", "an older write", "the new list", "a sync that fails"])
+async def test_a_stop_that_cannot_wait_for_a_sync_forgets_no_revocation_and_no_retirement(tmp_path, monkeypatch, slow):
+    began, ends = threading.Event(), threading.Event()
+
+    def sync(handle):
+        began.set()
+        if slow == "a sync that fails":
+            raise OSError(errno.EIO, "Input/output error")
+        ends.wait(LIMIT_S)
+
+    monkeypatch.setattr(atomic_file, "sync_descriptor", sync)
+    monkeypatch.setattr(small_files, "sync_file", sync)
+    monkeypatch.setattr(small_files, "FINISH_TIMEOUT_S", 0.01)
+    (tmp_path / "tokens").write_bytes(b"the old list")
+    files = SmallFiles(tmp_path)
+    async with trio.open_nursery() as tasks:
+        files.start(tasks, lambda text: monkeypatch.setattr(small_files, "FINISH_TIMEOUT_S", LIMIT_S))
+        files.store("tokens", slow.encode())
+        await eventually(began.is_set)
+        for name, data in (("tokens", b"the new list"), ("epoch", b"2"), ("retired", b"given up")):
+            files.store(name, data)
+        tasks.cancel_scope.cancel()
+    await files.finish()
+    at_the_stop = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
+    ends.set()
+    await eventually(lambda: not files._one_thread.borrowed_tokens)
+    assert at_the_stop == {"tokens": b"the new list", "retired": b"given up"}, "no epoch vouches for such a list"
+    assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == at_the_stop
+
+
+async def test_a_write_that_was_abandoned_in_a_sync_does_not_go_on_to_an_older_list(tmp_path, monkeypatch):
+    began, ends = threading.Event(), threading.Event()
+    monkeypatch.setattr(atomic_file, "sync_descriptor", lambda handle: (began.set(), ends.wait(LIMIT_S)))
+    monkeypatch.setattr(small_files, "FINISH_TIMEOUT_S", 0.01)
+    files = SmallFiles(tmp_path)
+    files.store("addresses", b"book")
+    files.store("tokens", b"old")
+    async with trio.open_nursery() as tasks:
+        files.start(tasks, lambda text: monkeypatch.setattr(small_files, "FINISH_TIMEOUT_S", LIMIT_S))
+        await eventually(began.is_set)
+        files.store("tokens", b"new")
+        tasks.cancel_scope.cancel()
+    await files.finish()
+    ends.set()
+    await eventually(lambda: not files._one_thread.borrowed_tokens)
+    assert contents(tmp_path / "tokens") == b"new"
 
 
 # --- a whole peer ----------------------------------------------------------------------------------------------------
