@@ -61,10 +61,13 @@ class StoredTime(NamedTuple):
 
     def at(self, wall_ms: int) -> int:
         """Return the group's time at the moment when the same wall clock shows `wall_ms`."""
-        if self.time_ms - self.wall_ms > DEAD_BATTERY_THRESHOLD_MS and wall_ms >= self.time_ms:
+        behind_ms = self.time_ms - self.wall_ms
+        # A correction can be rough: `date -s DAY` sets midnight, and a saved time is old.
+        has_come_near = self.time_ms - wall_ms <= max(DEAD_BATTERY_THRESHOLD_MS, behind_ms // 2)
+        if behind_ms > DEAD_BATTERY_THRESHOLD_MS and has_come_near:
             # The clock was probably corrected. Counting that as downtime would put the group's time years ahead, and it
             # cannot go back. If it was downtime after all, this guess is too early, which only lets keys live longer.
-            return wall_ms
+            return max(wall_ms, self.time_ms)
         return self.time_ms + max(wall_ms - self.wall_ms, 0)
 
 

@@ -108,12 +108,16 @@ def test_downtime_is_what_the_own_wall_clock_has_advanced(advanced_ms: int, down
         pytest.param(8 * DAY_MS, 9 * DAY_MS + 7_000, 9 * DAY_MS + 7_000, id="corrected"),
         pytest.param(DAY_MS + 1, 9 * DAY_MS, 9 * DAY_MS, id="just corrected"),
         pytest.param(8 * DAY_MS, DAY_MS + 7_000, 9 * DAY_MS + 7_000, id="still wrong"),
-        pytest.param(8 * DAY_MS, 9 * DAY_MS - 1, 17 * DAY_MS - 1, id="not yet at the stored time"),
+        pytest.param(8 * DAY_MS, 9 * DAY_MS - 60_000, 9 * DAY_MS, id="corrected roughly"),
+        pytest.param(8 * DAY_MS, 5 * DAY_MS, 9 * DAY_MS, id="halfway"),
+        pytest.param(8 * DAY_MS, 5 * DAY_MS - 1, 13 * DAY_MS - 1, id="nearer to where it was"),
+        pytest.param(DAY_MS + 7_000, 8 * DAY_MS, 9 * DAY_MS, id="within a day"),
+        pytest.param(DAY_MS + 7_000, 8 * DAY_MS - 1, 9 * DAY_MS + 6_999, id="not within a day"),
         pytest.param(DAY_MS, 9 * DAY_MS, 10 * DAY_MS, id="a wrong time zone"),
         pytest.param(-2 * DAY_MS, 11 * DAY_MS + 7_000, 9 * DAY_MS + 7_000, id="ahead"),
     ],
 )
-def test_a_wall_clock_that_was_days_behind_and_has_passed_the_stored_time_was_corrected(
+def test_a_wall_clock_that_was_days_behind_and_has_come_near_the_stored_time_was_corrected(
     behind_ms: int, wall_ms: int, wanted_ms: int
 ) -> None:
     clock = Host(wall_ms).clock(StoredTime(9 * DAY_MS, 9 * DAY_MS - behind_ms))
