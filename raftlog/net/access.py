@@ -12,8 +12,9 @@ Both sides prove that they know the token, and neither sends it:
     caller -> server   token XOR HMAC(verifier, "caller", the same)
 
 A recorded proof is useless for any other connection. (SCRAM, RFC 5802, does the same with passwords.) On an encrypted
-connection the proofs also cover the server's certificate (see `tls`). On other connections, somebody in between can
-take over the connection after the handshake.
+connection the proofs also cover the server's certificate (see `tls`). On loopback, a client's handshake names the
+address that it has dialled, and a server that is not at this address gives no proof (`server_handshake`). On other
+connections, somebody in between can take over the connection after the handshake.
 
 This module reads no clock, no file and no random numbers.
 """

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from shardkv.raftlog.net.access import redact_tokens
 
@@ -51,6 +52,14 @@ def parse_address_list(given: object) -> tuple[str, ...]:
     if not found:
         raise ValueError("there must be at least one host:port")
     return tuple(found)
+
+
+def loopback_text(socket_address: Sequence[Any]) -> str:
+    """Return a socket's address as text that is the same at both ends of a connection; "" unless it is on loopback."""
+    ip = ipaddress.ip_address(socket_address[0].partition("%")[0])
+    if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
+        ip = ip.ipv4_mapped
+    return address_text((str(ip), socket_address[1])) if ip.is_loopback else ""
 
 
 def is_loopback(host: str) -> bool:

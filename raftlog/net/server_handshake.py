@@ -1,9 +1,14 @@
-"""The server's side of a handshake: TLS if the caller wants it, and the proof of the caller's token."""
+"""The server's side of a handshake: TLS if the caller wants it, and the proof of the caller's token.
+
+**The rule**: a client that has dialled another address than this server's gets no proof. A refusal after the proofs
+would come too late, because the last answer is not authenticated: a program in between could turn it into a welcome.
+"""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from socket import MSG_PEEK
 
@@ -17,6 +22,7 @@ from shardkv.raftlog.net.access import (
     server_proof,
     transcript,
 )
+from shardkv.raftlog.net.address import Address, loopback_text
 from shardkv.raftlog.net.client_connection import (
     PortStats,
 )
@@ -32,6 +38,7 @@ from shardkv.raftlog.net.frames import (
     decode_hello,
 )
 from shardkv.raftlog.net.pending_connections import UNKNOWN_TOKEN_ID, PendingConnection
+from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import TLS_HANDSHAKE_FAILURE_ALERT, ProblemRateLimiter
 from shardkv.raftlog.net.tls import (
@@ -46,6 +53,10 @@ from shardkv.raftlog.net.tls import (
 
 MAX_UNAUTHENTICATED_TLS_BYTES = 8 << 10
 """The most bytes that a caller may send with TLS before it has proved its token."""
+RELAYED_MESSAGE = (
+    "another program listens at this address, and passes the connection on to a peer. "
+    "If that is your own port forward, put `insecure:` before the token"
+)
 
 
 async def _challenge_caller(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool | None:
@@ -83,6 +94,8 @@ class ServerHandshake:
     counts: PortStats
     problem_limiter: ProblemRateLimiter
     answer: Callable[[Hello, Role], tuple[HandshakeStatus, str]]
+    advertised: tuple[Address, Resolver] | None = None
+    """The peer's advertised address, and the resolver for its host."""
 
     async def negotiate_tls(self, raw: trio.SocketStream, pending: PendingConnection) -> Stream:
         """Return a TLS stream if the caller's first byte starts a TLS handshake, or else `raw`. Raises `FrameError` if
@@ -134,6 +147,11 @@ class ServerHandshake:
             protocol, signs = hello.protocol, hello.signs
             if self.access is not None and (found := self.access.find(hello.token)) is not None:
                 pending.set_token(hello.token)
+                # Peers may know each other by other addresses than their own, and have no token to put a prefix on.
+                if found[1] is not Role.PEER and await self._is_relayed(stream, hello):
+                    await stream.send_all(Welcome(HandshakeStatus.REFUSED, RELAYED_MESSAGE).encode(protocol))
+                    self._note_refusal(who, f"it has dialled {hello.dialled!r:.60}, which is not this peer's address")
+                    return None
                 has_proved = await _challenge_caller(stream, deframer, body, found[0])
                 if has_proved is None:
                     # It has given up, for example at its deadline. That says nothing about its token.
@@ -146,6 +164,20 @@ class ServerHandshake:
         await stream.send_all((welcome if role else Welcome(answer, reason)).encode(protocol))
         if answer is HandshakeStatus.WELCOME:
             return hello, role
+        self._note_refusal(who, reason)
+        return None
+
+    async def _is_relayed(self, stream: Stream, hello: Hello) -> bool:
+        """Return whether the caller says that it has dialled an address which is not this server's."""
+        if not hello.dialled or hello.dialled == loopback_text(stream.socket.getsockname()):
+            return False
+        if self.advertised is None:
+            return True
+        (host, port), resolver = self.advertised
+        with suppress(OSError, ValueError):  # a name that cannot be resolved vouches for no address
+            return all(hello.dialled != loopback_text((ip, port)) for ip in await resolver.resolve(host))
+        return True
+
+    def _note_refusal(self, who: str, reason: str) -> None:
         self.counts.refused += 1
         self.problem_limiter(f"refused a connection of {who}: {reason}", reason)
-        return None

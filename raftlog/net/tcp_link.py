@@ -9,15 +9,16 @@ import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 import trio
 
 from shardkv.raftlog.net.access import NONCE_BYTES, Token, caller_proof, server_proof, token_id, transcript
-from shardkv.raftlog.net.address import Address, address_text
+from shardkv.raftlog.net.address import Address, address_text, loopback_text
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
     SENT_FRAME_TARGET_BYTES,
+    ConnectionKind,
     Deframer,
     FrameError,
     HandshakeStatus,
@@ -126,17 +127,18 @@ async def wait_out_link_faults(address: Address | str, *, inbound: bool = False)
 
 
 async def dial(
-    address: Address, hello: Hello, token: Token | None = None, ips: Sequence[str] = ()
+    address: Address, hello: Hello, token: Token | None = None, ips: Sequence[str] = (), *, is_routed: bool = False
 ) -> tuple[Stream, Welcome]:
     """Connect and do the handshake. Returns the connection and the server's answer. With a token, both sides have
     proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`.
 
     `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_TIMEOUT_S`, too.
+    `is_routed` says that the user has chosen `address` in place of the server's, so the server does not check it.
     """
     if token is not None and token.second:
         # The cluster's secret is changing, and the server may know only one of the two.
         try:
-            return await dial(address, hello, replace(token, second=b""), ips)
+            return await dial(address, hello, replace(token, second=b""), ips, is_routed=is_routed)
         except HandshakeRefused as refused:
             # Only DENIED is about the secret. Any other refusal would come again.
             if refused.answer is not HandshakeStatus.DENIED:
@@ -151,6 +153,8 @@ async def dial(
         try:
             set_keepalive_options(raw, TCP_ACK_TIMEOUT_S)
             stream = await encrypt_if_wanted(raw, token)
+            if not is_routed and stream is raw:  # with TLS, the proofs cover the server's certificate instead
+                hello = with_dialled_address(hello, token, raw.socket.getpeername())
             welcome = await _shake_hands(stream, hello, token)
             if welcome.answer is not HandshakeStatus.WELCOME:
                 raise HandshakeRefused(welcome.reason or "refused", welcome.answer)
@@ -169,6 +173,14 @@ async def dial(
                 raw.socket.close()
         return stream, welcome
     raise TimeoutError(f"no handshake in {CONNECT_TIMEOUT_S} s")
+
+
+def with_dialled_address(hello: Hello, token: Token | None, remote: Sequence[Any]) -> Hello:
+    """Return the handshake for a connection without TLS to the socket address `remote`. That of a client on loopback
+    names this address, unless its token is `insecure:`."""
+    if hello.kind is not ConnectionKind.CLIENT or token is None or token.encrypt is False:
+        return hello
+    return replace(hello, dialled=loopback_text(remote))
 
 
 async def _shake_hands(stream: Stream, hello: Hello, token: Token | None) -> Welcome:

@@ -21,7 +21,6 @@ from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
 from hashlib import sha256
-from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from time import monotonic
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -29,6 +28,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import trio
 
 from shardkv.raftlog.net.access import Token, token_id
+from shardkv.raftlog.net.address import loopback_text
 
 T = TypeVar("T")
 
@@ -425,10 +425,7 @@ def token_id_from_sni(first_bytes: bytes) -> bytes:
 def is_loopback_connection(stream: trio.SocketStream) -> bool:
     """Return whether the other side has a loopback address. A connection to another address of this machine does not
     count."""
-    address = ip_address(stream.socket.getpeername()[0].partition("%")[0])
-    if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
-        address = address.ipv4_mapped
-    return address.is_loopback
+    return bool(loopback_text(stream.socket.getpeername()))
 
 
 async def encrypt_if_wanted(raw: trio.SocketStream, token: Token | None) -> Stream:

@@ -4,6 +4,7 @@ way."""
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 
@@ -11,7 +12,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.authors import OPERATOR_AUTHOR, PEER_AUTHOR
 from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
-from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN_MESSAGE
+from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN_MESSAGE, TcpServer
 
 
 async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitable[None]], address: Address) -> Address:
@@ -24,6 +25,12 @@ async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitab
         why = getattr(error, "strerror", None) or error
         raise CannotListen(f"cannot listen on {address_text(address)}: {why} (the setting `{setting}`)") from error
     return bound
+
+
+async def open_own_port(tasks: trio.Nursery, port: TcpServer, settings: PeerSettings) -> Address:
+    """Open the port for peers and clients, as `listen` does."""
+    serve = partial(port.serve, advertised=settings.peers[settings.peer])
+    return await listen(tasks, "listen", serve, settings.listen)
 
 
 def reword_token_refusal(text: str) -> str:

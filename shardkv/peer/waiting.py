@@ -18,7 +18,7 @@ import trio
 
 from shardkv.client.router import GROUP_STANDING_METHOD
 from shardkv.peer.metrics import DisklessPeerProbeServer
-from shardkv.peer.ports import builtin_token_roles, listen, reword_token_refusal
+from shardkv.peer.ports import builtin_token_roles, listen, open_own_port, reword_token_refusal
 from shardkv.peer.replica import PeerLogEvent
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import Problem
@@ -84,7 +84,7 @@ class NotServingStandIn:
         )
         if settings.metrics is not None:
             await listen(tasks, "metrics", DisklessPeerProbeServer(self._why_not_ready).serve, settings.metrics)
-        await listen(tasks, "listen", port.serve, settings.listen)
+        await open_own_port(tasks, port, settings)
 
     async def _why_not_ready(self) -> str:
         return self.reason

@@ -29,7 +29,7 @@ from shardkv.raftlog.net.frames import (
     decode_welcome,
     encode_batch,
 )
-from shardkv.raftlog.net.tcp_link import ClientHandshake
+from shardkv.raftlog.net.tcp_link import ClientHandshake, with_dialled_address
 from shardkv.tools.bench.workload import Workload, benchmark_key, draw_key_numbers, random_value_bytes
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method, Put, encode_command
@@ -79,7 +79,9 @@ class _Connection:
         self._selector = selector
         try:
             self.socket = socket.create_connection(parse_address(address), timeout=CONNECT_TIMEOUT_S)
-            handshake = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=gid), find_token())
+            token = find_token()
+            hello = with_dialled_address(Hello(ConnectionKind.CLIENT, gid=gid), token, self.socket.getpeername())
+            handshake = ClientHandshake(hello, token)
             self.socket.sendall(handshake.hello)
             welcome = self._read_handshake_reply()
             if (proof := handshake.answer_to(welcome)) is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -21,7 +22,8 @@ from shardkv.raftlog.net.access import (
     token_id,
     transcript,
 )
-from shardkv.raftlog.net.base import CallFailed, Denied, Request
+from shardkv.raftlog.net.address import address_text, loopback_text, parse_address
+from shardkv.raftlog.net.base import CallFailed, Denied, Request, TurnedAway
 from shardkv.raftlog.net.frames import (
     MAGIC,
     ConnectionKind,
@@ -33,8 +35,9 @@ from shardkv.raftlog.net.frames import (
     decode_welcome,
     encode_frame,
 )
+from shardkv.raftlog.net.server_handshake import RELAYED_MESSAGE
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_link import ClientHandshake
+from shardkv.raftlog.net.tcp_link import ClientHandshake, dial
 from shardkv.raftlog.net.tcp_server import NO_TOKEN_MESSAGE, TcpServer
 from shardkv.raftlog.net.tcp_transport import TcpTransport
 
@@ -179,6 +182,72 @@ async def test_a_caller_that_leaves_before_its_proof_is_not_refused() -> None:
             assert [decode_welcome(answer).answer for answer in answers] == [HandshakeStatus.PROVE]
             assert door.troubles == [] and door.server.counts.refused == 0
             nursery.cancel_scope.cancel()
+
+
+async def forwarded(nursery: trio.Nursery, own_host: str = "") -> tuple[Door, str, str]:
+    """Open a door and a port forward to it, and return their addresses too. With `own_host`, the forward's port on that
+    host is the door's advertised address."""
+
+    async def copy(source: trio.SocketStream, target: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            async for data in source:
+                await target.send_all(data)
+            await target.send_eof()
+
+    async def forward(caller: trio.SocketStream) -> None:
+        async with await trio.open_tcp_stream(*real) as server, trio.open_nursery() as both:
+            both.start_soon(copy, caller, server)
+            both.start_soon(copy, server, caller)
+
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    port = listeners[0].socket.getsockname()[1]
+    door = Door()
+    real = await nursery.start(door.server.serve, ("127.0.0.1", 0), (own_host, port) if own_host else None)
+    await nursery.start(trio.serve_listeners, forward, listeners)
+    return door, address_text(real), f"127.0.0.1:{port}"
+
+
+async def role_at(address: str, token: Token, routes: dict[str, str] | None = None) -> Role:
+    async with TcpRpcClient(CLUSTER, routes, token) as rpc:
+        return Role(await rpc.call(address, 1, [], timeout_s=30, gid=1))
+
+
+@pytest.mark.parametrize("own_host", ["", "127.0.0.2"])
+async def test_a_client_does_not_get_in_through_another_address(nursery: trio.Nursery, own_host: str) -> None:
+    door, _, forward = await forwarded(nursery, own_host)
+    with pytest.raises(TurnedAway, match="put `insecure:` before the token"):
+        await role_at(forward, USER)
+    assert f"it has dialled '{forward}'" in door.troubles[0]
+
+
+async def test_a_client_that_has_dialled_another_address_gets_no_proof(nursery: trio.Nursery) -> None:
+    """With the proof, it would believe a forged welcome."""
+    _, address = await opened(nursery)
+    meeting = ClientHandshake(Hello(ConnectionKind.CLIENT, gid=1, dialled="127.0.0.1:1"), USER)
+    (told,) = await exchange(address, meeting.hello, encode_frame(b"x" * 32))
+    assert decode_welcome(told) == Welcome(HandshakeStatus.REFUSED, RELAYED_MESSAGE)
+
+
+@pytest.mark.parametrize("own_host", ["127.0.0.1", "localhost"])
+async def test_a_client_may_dial_the_advertised_address_or_the_real_one(nursery: trio.Nursery, own_host: str) -> None:
+    _, real, forward = await forwarded(nursery, own_host)
+    for address in (forward, real, real.replace("127.0.0.1", "localhost")):
+        assert await role_at(address, USER) is Role.WRITE
+
+
+async def test_insecure_tokens_routes_and_peers_pass_through_a_port_forward(nursery: trio.Nursery) -> None:
+    _, real, forward = await forwarded(nursery)
+    assert await role_at(forward, replace(USER, encrypt=False)) is Role.WRITE
+    assert await role_at(real, USER, {real: forward}) is Role.WRITE
+    assert await role_at(forward, PEER) is Role.PEER
+    stream, _ = await dial(parse_address(forward), Hello(ConnectionKind.PEER, CLUSTER, 1, 1, 1), PEER)
+    await stream.aclose()
+
+
+def test_both_ends_write_a_loopback_address_alike() -> None:
+    assert loopback_text(("::ffff:127.0.0.1", 7, 0, 0)) == loopback_text(("127.0.0.1", 7)) == "127.0.0.1:7"
+    assert loopback_text(("0:0::1%1", 7, 0, 1)) == "[::1]:7"
+    assert loopback_text(("192.0.2.1", 7)) == ""
 
 
 async def test_a_client_can_be_no_peer() -> None:

@@ -14,7 +14,7 @@ from shardkv.raftlog.net.tcp_client import MAX_CONCURRENT_DIALS, TcpRpcClient
 def test_clients_take_turns_to_dial_and_a_silent_address_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     begun, answered = Counter[int](), trio.Event()
 
-    async def dial(address: tuple[str, int], *_: object) -> None:
+    async def dial(address: tuple[str, int], *_: object, **options: object) -> None:
         begun[address[1]] += 1
         await answered.wait()
         raise OSError("nobody listens")
