@@ -22,6 +22,8 @@ from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_link import Outbox, ProblemRateLimiter
 from shardkv.raftlog.net.tls import Stream
 
+MAX_QUOTA_POLL_S = 0.1
+"""The longest time after which a token that waits for answers looks again whether it has room."""
 TOKEN_PAUSE_AFTER_CLIENT_FAULT_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
 REQUEST_OVERHEAD_BYTES = 1 << 10
@@ -109,7 +111,8 @@ class TokenQuota:
             async with self._queue:
                 began = self._worked_s()
                 while self._is_full() and others():
-                    await trio.sleep(self._turn_s)
+                    # `turn_ms` may be set to years, and the answers that make room come long before that.
+                    await trio.sleep(min(self._turn_s, MAX_QUOTA_POLL_S))
                 # Most work for a request is done after it was taken. In a long wait, most work was for others.
                 self.pause(min(self._worked_s() - began, TOKEN_PAUSE_AFTER_CLIENT_FAULT_S))
                 if self._is_ahead():

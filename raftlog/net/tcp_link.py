@@ -36,6 +36,8 @@ CONNECT_TIMEOUT_S = 2.0
 TCP_ACK_TIMEOUT_S = 3.0
 """A caller closes its connection if the other side does not acknowledge data for this long. Linux would retry for
 minutes, at longer and longer intervals. A new connection works as soon as the network does."""
+MAX_TCP_USER_TIMEOUT_MS = (1 << 31) - 1
+"""The longest such timeout that the kernel takes, as a C int: almost 25 days."""
 TLS_HANDSHAKE_FAILURE_ALERT = bytes((21, 3, 3, 0, 2, 2, 40))
 """What a server without a certificate answers to TLS: a record with the fatal alert handshake_failure (RFC 8446, 6)."""
 RECEIVE_BYTES = 64 << 10
@@ -68,7 +70,7 @@ def set_keepalive_options(stream: trio.SocketStream, silence_s: float) -> None:
         ("TCP_KEEPALIVE", 10),  # the same on macOS
         ("TCP_KEEPINTVL", 5),
         ("TCP_KEEPCNT", 3),
-        ("TCP_USER_TIMEOUT", int(silence_s * 1000)),
+        ("TCP_USER_TIMEOUT", min(int(silence_s * 1000), MAX_TCP_USER_TIMEOUT_MS)),
     ):
         if hasattr(socket, option):
             stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)

@@ -29,7 +29,7 @@ class PortFileLimits(NamedTuple):
     redis: int
     """The most connections at the Redis port."""
     warning: str
-    """A warning for the operator if `limits` was lowered, whatever happened to `redis`; otherwise ""."""
+    """A warning for the operator if the limit of clients was lowered, whatever happened to `redis`; otherwise ""."""
 
 
 def raise_open_file_limit(limits: ServerLimits, redis: int) -> PortFileLimits:
@@ -58,6 +58,8 @@ def divide_file_limit(files: int, limits: ServerLimits, redis: int) -> PortFileL
         return PortFileLimits(limits, for_redis, "")
     for_peers = min(limits.connections_max - limits.clients_max, max(connections // 4, 16), connections // 2)
     clients = connections - for_peers
+    if clients >= limits.clients_max:  # only spare room is lost, and a low limit of files must not let more clients in
+        return PortFileLimits(replace(limits, connections_max=connections), for_redis, "")
     of_token = min(limits.clients_of_token_max, clients - clients // 7)
     needed = limits.connections_max + min(redis, limits.connections_max // 3) + RESERVED_DESCRIPTORS
     return PortFileLimits(

@@ -26,6 +26,11 @@ def test_the_shares_fit_and_leave_room_for_a_whole_group(redis):
         assert not warning or warning.endswith(f"raise `ulimit -n` to {enough}")
 
 
+def test_the_highest_limit_of_connections_raises_no_other_limit():
+    limits, _, warning = divide_file_limit(20_064, ServerLimits(connections_max=1 << 40), 0)
+    assert (limits, warning) == (ServerLimits(connections_max=20_000), "")
+
+
 def test_the_figures_of_the_page():
     limits = divide_file_limit(128, ServerLimits(), 0).limits
     assert (limits.clients_max, limits.clients_of_token_max) == (48, 42)
