@@ -11,7 +11,7 @@ import trio
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.authors import OPERATOR_AUTHOR, PEER_AUTHOR
 from shardkv.raftlog.net.access import AcceptedTokens, Role, Token, token_id
-from shardkv.raftlog.net.address import Address, CannotListen, address_text
+from shardkv.raftlog.net.address import Address, CannotListen, address_text, is_loopback
 from shardkv.raftlog.net.tcp_server import UNKNOWN_TOKEN_MESSAGE, TcpServer
 
 
@@ -27,10 +27,20 @@ async def listen(tasks: trio.Nursery, setting: str, serve: Callable[..., Awaitab
     return bound
 
 
-async def open_own_port(tasks: trio.Nursery, port: TcpServer, settings: PeerSettings) -> Address:
-    """Open the port for peers and clients, as `listen` does."""
+async def open_own_port(
+    tasks: trio.Nursery, port: TcpServer, settings: PeerSettings, trouble: Callable[[str], None]
+) -> Address:
+    """Open the port for peers and clients, as `listen` does. Call `trouble` if the name of its host hides that no other
+    machine can reach it."""
     serve = partial(port.serve, advertised=settings.peers[settings.peer])
-    return await listen(tasks, "listen", serve, settings.listen)
+    host, number = await listen(tasks, "listen", serve, settings.listen)
+    # Debian and Ubuntu map a machine's own name to 127.0.1.1. The peer goes on, since all callers may be on its machine.
+    if all(map(is_loopback, port.ips)) and not is_loopback(host) and "localhost" not in host.lower():
+        trouble(
+            f"no other machine can reach it: here {host} means {', '.join(port.ips)}, which is loopback. "
+            f"Correct /etc/hosts, or set `listen` (or --listen) to 0.0.0.0:{number}"
+        )
+    return host, number
 
 
 def reword_token_refusal(text: str) -> str:

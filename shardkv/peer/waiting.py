@@ -66,7 +66,10 @@ class NotServingStandIn:
             reason = f"{EMPTY_DIRECTORY_REASON}: {reason}"
         if reason != self.reason:
             self.reason = reason
-            self._on_event({"event": "trouble", "text": reason})
+            self._trouble(reason)
+
+    def _trouble(self, text: str) -> None:
+        self._on_event({"event": "trouble", "text": text})
 
     async def open(self, tasks: trio.Nursery) -> None:
         """Open the peer's port, and its metrics port if it has one. Both stay open until `tasks` is cancelled. Raises
@@ -84,7 +87,7 @@ class NotServingStandIn:
         )
         if settings.metrics is not None:
             await listen(tasks, "metrics", DisklessPeerProbeServer(self._why_not_ready).serve, settings.metrics)
-        await open_own_port(tasks, port, settings)
+        await open_own_port(tasks, port, settings, self._trouble)
 
     async def _why_not_ready(self) -> str:
         return self.reason
