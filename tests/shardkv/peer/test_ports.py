@@ -1,4 +1,4 @@
-"""A peer says so if its own name keeps other machines from reaching it."""
+"""What a peer's own name means: where clients may dial it, and whether other machines can reach it."""
 
 import socket
 from dataclasses import replace
@@ -11,6 +11,9 @@ from shardkv.peer.host import host_replica
 from shardkv.peer.ports import open_own_port
 from shardkv.peer.raft_replica import RaftReplica, create_peer_directory
 from shardkv.peer.waiting import NotServingStandIn
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.frames import ConnectionKind, Hello
+from shardkv.raftlog.net.tcp_link import HandshakeRefused, dial
 from shardkv.raftlog.net.tcp_server import TcpServer
 from tests.support.peers import single_peer_settings
 from tests.support.waiting import eventually
@@ -53,3 +56,19 @@ async def test_a_peer_that_serves_says_that_its_name_means_loopback(tmp_path):
         await eventually(lambda: any(event["event"] == "listening" for event in events))
         stop.set()
     assert is_warned(events)
+
+
+async def test_a_client_may_have_dialled_the_address_in_the_settings_and_no_other(tmp_path, nursery):
+    admin = Token(b"a" * 32)
+    settings = replace(
+        single_peer_settings(tmp_path), peers={0: ("alpha", 7100)}, secret=Token(b"s" * 32), admin=admin.verifier
+    )
+    await NotServingStandIn(settings, print).open(nursery)
+
+    async def arrive_from(dialled):
+        stream, _ = await dial(settings.listen, Hello(ConnectionKind.CLIENT, dialled=dialled), admin, is_routed=True)
+        await stream.aclose()
+
+    await arrive_from("127.0.0.1:7100")
+    with pytest.raises(HandshakeRefused, match="another program listens"):
+        await arrive_from("127.0.0.1:7101")
