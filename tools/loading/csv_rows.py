@@ -1,5 +1,5 @@
 """A parser for CSV as people, spreadsheets and databases write it. The delimiter and the columns are determined from
-the header alone, never from the data."""
+the header alone, never from the data. If only --quoting can decide what a row means, that row is an error."""
 
 from __future__ import annotations
 
@@ -21,15 +21,9 @@ MAX_HEADER_SEARCH_LINES = 20
 _BACKSLASH_ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
 """The backslash escapes of PostgreSQL and MySQL exports: the character after the backslash, mapped to its meaning. `N`,
 for NULL, is handled separately."""
-_QUOTES_REMOVED_WARNING = (
-    "quotes are removed as in CSV: use --quoting csv for a spreadsheet or CSV, --quoting none for unquoted text"
-)
-_BACKSLASHES_KEPT_WARNING = (
-    "backslashes are kept: use --quoting csv for a spreadsheet or CSV, --quoting none for sqlite3 or psql -A, "
+_QUOTING_ADVICE = (
+    "use --quoting csv for a spreadsheet or CSV, --quoting none for sqlite3 or psql -A, "
     "--quoting backslash for mysql or PostgreSQL's COPY"
-)
-_OPEN_HEADER_QUOTE_WARNING = (
-    "a header cell has an open quote, but the next line is read as a row: use --quoting csv if the cell goes on"
 )
 
 
@@ -89,13 +83,12 @@ def csv_rows(
     except BadLine:  # it is from `lines`, which reads ahead
         raise
     except BadText as error:
-        hint = f"; {_OPEN_HEADER_QUOTE_WARNING}" if not quoting and _has_open_quote(header.text) else ""
-        raise BadText(f"line {table.line}: {error}{hint}") from None
+        raise BadText(f"line {table.line}: {error}") from None
 
 
 class _TableParser:
-    """A parser that splits the lines below a CSV header into fields, and warns about anything that is dropped or
-    ambiguous."""
+    """A parser that splits the lines below a CSV header into fields, warns about anything that is dropped, and refuses
+    what is ambiguous."""
 
     def __init__(self, header: _Header, quoting: str | None, key_at: int, value_at: int, notes: InputWarnings) -> None:
         self.header, self.quoting, self.key_at, self.value_at, self.notes = header, quoting, key_at, value_at, notes
@@ -108,8 +101,9 @@ class _TableParser:
         """Whether quote characters might be ordinary data: the user gave no --quoting, and the header has no quotes."""
         # Databases write tabs and bars without quoting. With commas, only a bare quote casts doubt on the others.
         self.is_doubtful = self.may_be_plain and header.delimiter in "\t|"
-        if not self.is_doubtful:
-            notes.muted.add(_QUOTES_REMOVED_WARNING)
+        self.quoted_line = self.bare_quote_line = 0
+        """The first line whose key or value depends on CSV's quoting, and the first with a quote that CSV would have
+        doubled. Each is 0 until there is one."""
         self.ends_in_lf = not header.text.endswith(("\r", "\r\n"))
         # The header's number of fields, including empty ones at its end.
         self.fields = len(_split_cells(header.text.rstrip("\r\n") + "x", header.delimiter))
@@ -182,17 +176,19 @@ class _TableParser:
         elif "".join(cells[width:]).strip() or (self.is_plain and len(cells) > self.fields):
             raise BadText(f"{len(cells)} fields, but the header has {width}: {advice}")
         elif len(cells) > self.fields:
+            if self.is_doubtful and is_value_last:
+                raise BadText(f"the {delimiter!r} at the end may belong to the value: {_QUOTING_ADVICE}")
             self._note(f"blank fields beyond the header's are dropped: if they are data, {advice}")
         return True
 
     def _check(self, text: str, cells: list[str]) -> None:
-        """Compare `cells` with the raw `text` that they were parsed from, and warn about anything that was dropped or
-        is ambiguous."""
+        """Compare `cells` with the raw `text` that they were parsed from. Warn about anything that was dropped, and
+        raise `BadText` if the row is ambiguous."""
         header = self.header
         if self.is_plain:
             self._check_plain(text, cells)
             return
-        if '"' in text:
+        if '"' in text and not self.quoting:
             self._check_quotes(text, cells)
         # A gap inside a quoted cell is kept, so only those that the cells lack were dropped. The NUL keeps the ends
         # of two cells from forming a gap.
@@ -201,10 +197,10 @@ class _TableParser:
         if self.is_doubtful:  # it is read as CSV, but may be a database's export
             # Such an export writes escapes like \t and \N, which CSV leaves undecoded. The first test only saves time.
             if "\\" in text and re.search(r"\\[\\0bfnrtvN|]", f"{cells[self.key_at]} {cells[self.value_at]}"):
-                self._note(_BACKSLASHES_KEPT_WARNING)
+                raise BadText(f"a backslash may be data or begin an escape: {_QUOTING_ADVICE}")
             # The header ends without a carriage return, so this one may belong to the value.
             if self.ends_in_lf and text.endswith(("\r", "\r\n")):
-                self._note("a carriage return is dropped: use --quoting none to keep it, or --quoting csv to confirm")
+                raise BadText(f"the carriage return at the end may belong to the value: {_QUOTING_ADVICE}")
 
     def _check_plain(self, text: str, cells: list[str]) -> None:
         if self.ends_in_lf and text.endswith("\r\n"):
@@ -214,25 +210,27 @@ class _TableParser:
             self._note("NULL (\\N) is loaded as an empty value")
 
     def _check_quotes(self, text: str, cells: list[str]) -> None:
-        """Warn about quotes in `text` that were treated as CSV quoting, but may be data."""
-        # With --quoting, the user has already said what quotes mean. `raw` has the lines of this row.
-        if len(self.raw) > 1 and not self.quoting and _cell_may_have_swallowed_rows(cells, self.header):
-            self._note("quotes join several lines into one row: check them, and use --quoting csv to confirm")
+        """Raise `BadText` if quotes in `text` were treated as CSV quoting, but may be data."""
+        if len(self.raw) > 1 and _may_be_separate_rows(self.raw, self.header):
+            raise BadText(f"quotes join {len(self.raw)} lines that may be separate rows: {_QUOTING_ADVICE}")
         if not self.may_be_plain:
             return
-        # The quotes matter only if a reading without quoting gives another key, value or number of fields.
-        plain = text.rstrip("\r\n").split(self.header.delimiter)
-        if (
-            len(plain) != len(cells)
-            or plain[self.key_at] != cells[self.key_at]
-            or plain[self.value_at] != cells[self.value_at]
-        ):
-            self._note(_QUOTES_REMOVED_WARNING)
-        # A CSV writer doubles each quote in a cell. A bare one casts doubt on the quotes of all rows, so the note that
-        # `__init__` has muted is reported after all. The first test only saves time.
-        has_bare_quote = '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells)
-        if has_bare_quote:
-            self.notes.muted.discard(_QUOTES_REMOVED_WARNING)
+        if not self.quoted_line:
+            # The quotes matter only if a reading without quoting gives another key or value.
+            plain = text.rstrip("\r\n").split(self.header.delimiter)
+            if plain[self.key_at] != cells[self.key_at] or plain[self.value_at] != cells[self.value_at]:
+                self.quoted_line = self.line
+        if self.quoted_line and self.is_doubtful:
+            raise BadText(f"the quotes may be data or CSV's quoting: {_QUOTING_ADVICE}")
+        # A CSV writer doubles each quote in a cell, so a bare one casts doubt on the quotes of all rows. The first test
+        # only saves time.
+        if '"' in "".join(cells) and any(cell.replace('"', '""') not in text for cell in cells):
+            self.bare_quote_line = self.bare_quote_line or self.line
+        if self.quoted_line and self.bare_quote_line:
+            raise BadText(
+                f"the quotes in line {self.quoted_line} may be data, as one in line {self.bare_quote_line} is: "
+                f"{_QUOTING_ADVICE}"
+            )
 
 
 def _rewrite_escape_for_csv(found: re.Match[str]) -> str:
@@ -241,15 +239,11 @@ def _rewrite_escape_for_csv(found: re.Match[str]) -> str:
     return "" if found[1] == "N" else "\\" + _BACKSLASH_ESCAPES[found[1]]
 
 
-def _cell_may_have_swallowed_rows(cells: list[str], header: _Header) -> bool:
-    """Return whether a multi-line cell may really be several rows. Two stray quotes in a column, such as ditto marks,
-    turn everything between them into one field."""
-    # Such a field has a whole row's delimiters for each line break. Some files end their lines with a lone \r.
-    return any(
-        (breaks := cell.count("\n") or cell.count("\r"))
-        and cell.count(header.delimiter) >= breaks * (len(header.names) - 1)
-        for cell in cells
-    )
+def _may_be_separate_rows(lines: list[str], header: _Header) -> bool:
+    """Return whether the `lines` of one CSV row may really be several rows. Two stray quotes in a column, such as ditto
+    marks, turn everything between them into one field."""
+    # One line with too few fields shows that they are not, as in most addresses, prose and indented JSON.
+    return all(line.count(header.delimiter) >= len(header.names) - 1 for line in lines if line.strip())
 
 
 def _cell_to_bytes_decoder(name: str, line: int, notes: InputWarnings) -> Callable[[str], bytes]:
@@ -305,7 +299,10 @@ def _find_header(
             if all(set(_column_spellings(name)) & set(names) for name in columns):
                 _check_lines_above_header(above, number, delimiter, notes)
                 if not quoting and _has_open_quote(line):
-                    notes.add(number, _OPEN_HEADER_QUOTE_WARNING)
+                    raise BadText(
+                        f"line {number}: a header cell has an open quote: use --quoting csv if the cell goes on in "
+                        "the next line, or --quoting none if the quote is part of the name"
+                    )
                 spaces = sum(unquoted.count(f"{delimiter} ") for unquoted in line.split('"')[::2])
                 return _Header(number, delimiter, spaces >= max(len(names) - 1, 1), names, line)
         above.append((number, line))

@@ -90,11 +90,40 @@ def test_a_pipe_that_ends_within_a_row_gives_a_warning(is_pipe, end, warnings):
     assert found == [(b"a", b"12")] and len(notes) == warnings
 
 
-def test_stray_quotes_that_join_rows_give_one_warning():
-    data = b'key,value\na,"\nb,1\nc,"\nd,"\ne,"\n'
-    found, (note,) = read(data)
-    assert len(found) == 2 and note.startswith("line 2 and 1 more: quotes join several lines")
-    assert read(data, quoting="csv") == (found, [])
+@pytest.mark.parametrize(
+    ("data", "doubt", "as_csv", "as_plain"),
+    [
+        (b'key|value\na|1\nb|"x"\n', "line 3: the quotes may be data", [b"1", b"x"], [b"1", b'"x"']),
+        (b'key|value\na|"x|y"\n', "line 2: the quotes may be data", [b"x|y"], [b'"x|y"']),
+        (b'key\tvalue\n"a"\t1\n', "line 2: the quotes may be data", [b"1"], [b"1"]),
+        (b'key\tvalue\r\na\t"5"""\r\n', "line 2: the quotes may be data", [b'5"'], [b'"5"""']),
+        (b'key,value\na,"x"\nb,5"\n', "line 3: .* in line 2 .* in line 3", [b"x", b'5"'], [b'"x"', b'5"']),
+        (b'key;value\na;5"\nb;"x"\n', "line 3: .* in line 3 .* in line 2", [b'5"', b"x"], [b'5"', b'"x"']),
+        (b'key,value\na,"\nb,1\nc,"\n', "line 2: quotes join 3 lines", [b"\nb,1\nc,"], [b'"', b"1", b'"']),
+        (b'key,value\na,"\n\nc,"\n', "line 2: quotes join 3 lines", [b"\n\nc,"], [b'"', b'"']),
+        (b"key\tvalue\na\t\\N\n", "line 2: a backslash", [b"\\N"], [b"\\N"]),
+        (b"key|value\na|c:\\new\n", "line 2: a backslash", [b"c:\\new"], [b"c:\\new"]),
+        (b"key|value\na|1|\n", "line 2: the '.' at the end", [b"1"], [b"1|"]),
+        (b"key|value\na|1\r\n", "line 2: the carriage return", [b"1"], [b"1\r"]),
+    ],
+)
+def test_a_row_that_can_be_read_in_two_ways_needs_the_option(data, doubt, as_csv, as_plain):
+    with pytest.raises(BadText, match=f"^{doubt}.* --quoting csv .* --quoting none .* --quoting backslash"):
+        read(data)
+    assert [value for _, value in pairs(data, quoting="csv")] == as_csv
+    assert [value for _, value in pairs(data, quoting="none")] == as_plain
+
+
+@pytest.mark.parametrize(
+    "value", ["1 Main St, Flat 2,\nSpringfield", '{\n "a": [1, 2, 3],\n "b": 2\n}', "a\n\nb, c, d\n"]
+)
+def test_a_value_of_several_lines_that_cannot_be_rows_needs_no_option(value):
+    data = 'key,value\na,"{}"\n'.format(value.replace('"', '""'))
+    assert read(data.encode()) == ([(b"a", value.encode())], [])
+
+
+def test_quotes_in_a_column_that_is_not_loaded_need_no_option():
+    assert pairs(b'key|value|note\na|1|"x|y"\n') == [(b"a", b"1")]
 
 
 EXPORTED = [b'{"width": 80}', b'"dark"', b'"open', b"c:\\new\\", b" x ", b"", b"a\rb", b"\\N", b"a,b"]
@@ -117,24 +146,17 @@ def test_backslash_escapes_are_decoded():
 @pytest.mark.parametrize(
     ("data", "quoting", "values", "warning"),
     [
-        (b'key|value\na|1\nb|"x"\nc|"y"\n', None, [b"1", b"x", b"y"], "line 3 and 1 more: quotes .* --quoting none"),
-        (b'key\tvalue\n"a"\t1\n', None, [b"1"], "line 2: quotes .* --quoting none"),
-        (b'key,value\na,"x"\nb,{"w": 1}\n', None, [b"x", b'{"w": 1}'], "line 2: quotes .* --quoting none"),
         (b'key,value\na,"x"\nb,"5"" disk"\n', None, [b"x", b'5" disk'], ""),
         (b'key|value\na|5" disk\n', None, [b'5" disk'], ""),
         (b'"key"|"value"\na|"x\\n"\n', None, [b"x\\n"], ""),
         (b'key|value\na|"x\\n"\r\n\n', "csv", [b"x\\n"], ""),
-        (b"key\tvalue\na\t1\\n2\nb\t\\N\n", None, [b"1\\n2", b"\\N"], "line 2 and 1 more: .* --quoting backslash"),
         (b"key\tvalue\na\t\\N\n", "backslash", [b""], "line 2: NULL"),
-        (b"key|value\na|1|\n", None, [b"1"], "line 2: blank fields .* --quoting none"),
+        (b"key,value\na,1,\n", None, [b"1"], "line 2: blank fields .* --quoting none"),
         (b"key|value|\na|1|\n", None, [b"1"], ""),
         (b"value|key\n1|a|\n", None, [b"1"], "line 2: blank fields .* quote a field that contains '.'$"),
-        (b'key\tvalue\r\na\t"5"""\r\n', None, [b'5"'], "line 2: quotes .* --quoting csv for a spreadsheet"),
-        (b"key|value\na|c:\\new\n", None, [b"c:\\new"], "line 2: backslashes .* --quoting none for sqlite3"),
         (b"key|value\na|1\n(1 row)\n", None, [b"1"], "line 3: psql's count"),
         (b'key, value\na,"1, 2"\n', None, [b"1, 2"], ""),
         (b"key|value\na|1|\nb|2|3\n", "none", [b"1|", b"2|3"], "line 2 and 1 more: the first '.' ends the key"),
-        (b"key|value\na|1\r\n", None, [b"1"], "line 2: a carriage return .* --quoting none"),
         (b"key|value\na|1\r\n", "none", [b"1\r"], "line 2: the carriage return"),
         (b"key|value\r\na|1\r\nb|2\n", "none", [b"1", b"2"], ""),
         (b"key|value\na|1\n\nb|2\n", None, [b"1", b"2"], "line 3: an empty row"),
@@ -147,7 +169,7 @@ def test_backslash_escapes_are_decoded():
         (b"key,value_base64\na,MQ==\n", None, [b"1"], ""),
     ],
 )
-def test_what_is_dropped_or_ambiguous_gives_one_warning(data, quoting, values, warning):
+def test_what_is_dropped_gives_one_warning(data, quoting, values, warning):
     found, notes = read(data, quoting=quoting)
     assert [value for _, value in found] == values
     assert len(notes) == bool(warning) and re.match(warning, "".join(notes)), notes
@@ -161,14 +183,12 @@ def test_a_column_that_is_decoded_because_of_its_name_gives_a_warning(name):
 
 def test_a_line_break_in_a_header_cell_names_the_option_that_reads_it():
     data = b'key,value,"note\nsay x,y,z"\na,1,\n'
-    found, notes = read(data)
-    assert found == [(b"say x", b"y"), (b"a", b"1")] and "--quoting csv" in notes[0]
     found, (note,) = read(data, quoting="csv")
     assert found == [(b"a", b"1")] and "not loaded: note say x,y,z;" in note
-    for data in (b'key,value,"note\n(short)"\na,1,\n', b'id,"note\n(short)",key,value\n,,a,1\n'):
+    for text in (data, b'key,value,"note\n(short)"\na,1,\n', b'id,"note\n(short)",key,value\n,,a,1\n'):
         with pytest.raises(BadText, match="--quoting csv"):
-            read(data)
-        assert pairs(data, quoting="csv") == [(b"a", b"1")]
+            read(text)
+        assert pairs(text, quoting="csv") == [(b"a", b"1")]
 
 
 @pytest.mark.parametrize(("encoding", "text"), [("windows-1252", "€ é…"), ("shift_jis", "ポ表")])
