@@ -1,23 +1,22 @@
 """Files and paths as people save and type them. Everything that reads a user's text file does so through this module,
 and so does everything that writes a page or a report.
 
-A file is UTF-8 or UTF-16, with or without a byte order mark, or UTF-32 with one. Its lines may end in LF, CRLF or CR.
-Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
+A file is UTF-8, with or without a byte order mark, unless the user names its encoding. Its lines may end in LF, CRLF or
+CR. Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
 
 Clients, peers and commands all import this module, so it must stay cheap.
 """
 
 from __future__ import annotations
 
-import codecs
 import io
 import os
 import re
 import stat
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, TextIO
+from typing import IO, Any, TextIO
 
 from shardkv.raftlog.net.access import REDACTED_TOKEN
 
@@ -37,120 +36,82 @@ class BadLine(BadText):
 
 # --- text ------------------------------------------------------------------------------------------------------------
 
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is its beginning
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-_CHUNK_BYTES = 1 << 16
-
 
 def read_text(path: Path, limit: int) -> str:
     """Read the text of a file of at most `limit` bytes. Its lines end in LF. Raises `OSError` and `BadText`."""
     with path.open("rb") as stream:
-        return "".join(_decoded_chunks(stream, limit))
+        return "".join(text_lines(stream, limit, limit))
 
 
-def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
-    """Yield the lines of a file or pipe of at most `limit` bytes, one by one, without their ends.
+def text_lines(
+    stream: IO[bytes],
+    limit: int,
+    line_limit: int,
+    *,
+    encoding: str = "UTF-8",
+    newline: str | None = None,
+    advice: str = "save it as UTF-8",
+) -> Iterator[str]:
+    """Yield the lines of a file or pipe of at most `limit` bytes, as they arrive. Raises `OSError` and `BadText`.
 
-    A line has at most `line_limit` characters. Raises `OSError` and `BadText`."""
-    begun: list[str] = []
-    number, length = 1, 0
-    for piece in _decoded_chunks(stream, limit):
-        for place, part in enumerate(piece.split("\n")):
-            if place:
-                yield "".join(begun)
-                begun, number, length = [], number + 1, 0
-            begun.append(part)
-            length += len(part)
-            if length > line_limit:
-                raise BadLine(f"line {number} is longer than {line_limit:,} characters")
-    if length:
-        yield "".join(begun)
-
-
-def lines_with_endings(stream: BinaryIO, line_limit: int) -> Iterator[str]:
-    """Yield lines as `text_lines` does, for data of any size in which a line break may be part of a value: each line
-    keeps its own end."""
-    rest, number = "", 1
-    for piece in _decoded_chunks(stream, 1 << 63, translate=False):
-        if lines := io.StringIO(piece, newline="").readlines():  # the decoder never divides a CRLF
-            lines[0] = rest + lines[0]
-            if len(lines[0]) > line_limit:
-                raise BadLine(f"line {number} is longer than {line_limit:,} characters")
-            rest = "" if lines[-1].endswith(("\n", "\r")) else lines.pop()
-            number += len(lines)
-            yield from lines
-    if rest:
-        yield rest
+    A line has at most `line_limit` characters, including its end. That end is LF, or with `newline=""` the file's own.
+    `advice` tells the user what to do about a file in another encoding.
+    """
+    number = 1
+    try:
+        with io.TextIOWrapper(_LimitedInput(stream, limit), encoding, newline=newline) as text:
+            while line := text.readline(line_limit + 1):
+                if "\0" in line:  # UTF-16 without a byte order mark is often valid UTF-8
+                    raise BadLine(f"not {encoding} text: line {number} has a zero byte: {advice}")
+                if len(line) > line_limit:
+                    raise BadLine(f"line {number} is longer than {line_limit:,} characters")
+                # "utf-8-sig" would not do: a byte order mark may also begin a file whose encoding the user has named.
+                yield line if number > 1 else line.lstrip("\ufeff")
+                number += 1
+    except UnicodeError as error:
+        if isinstance(error, UnicodeDecodeError):  # the decoder reads ahead
+            with suppress(LookupError, UnicodeError):  # a few, such as unicode_escape, cannot be run again like this
+                before = error.object[: error.start].decode(error.encoding, "replace")
+                number += len(re.findall("\r\n?|\n", before))
+        raise BadLine(f"not {encoding} text in line {number}: {advice}") from error
 
 
-def _count_line_ends(text: str) -> int:
-    return text.count("\n") + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
-
-
-def _decoded_chunks(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator[str]:
-    too_large = BadText(f"larger than the limit of {_size_text(limit)} for such a file")
-    if _file_size_or_zero(stream) > limit:
-        raise too_large
-    data = _read_chunk(stream)
-    while 0 < len(data) < len(codecs.BOM_UTF32) and (more := _read_chunk(stream)):  # a pipe without a buffer
-        data += more
-    encoding = _encoding_of(data)
-    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate)
-    size, line = 0, 1
-    while True:
-        if size + len(data) > limit:
-            raise too_large
-        try:
-            piece = decoder.decode(data, final=not data)
-        except UnicodeDecodeError as error:
-            line += _count_line_ends(error.object[: error.start].decode(encoding, "replace"))
-            raise BadLine(f"not {encoding[:6].upper()} text in line {line}: save it as UTF-8") from error
-        if "\0" in piece:
-            line += _count_line_ends(piece[: piece.index("\0")])
-            raise BadLine(f"not text: line {line} has a zero byte")
-        yield piece if size else piece.lstrip("\ufeff")
-        if not data:
-            return
-        size, line = size + len(data), line + _count_line_ends(piece)
-        data = _read_chunk(stream)
-
-
-def _read_chunk(stream: BinaryIO) -> bytes:
-    """Wait for the next bytes.
+def read_waiting(stream: IO[bytes], size: int) -> bytes:
+    """Read at most `size` bytes. The result is empty only at the end of the input.
 
     The parent process may have left a pipe non-blocking. Then `read` returns None while it is empty."""
-    data: bytes | None = stream.read(_CHUNK_BYTES)
+    data: bytes | None = stream.read(size)
     while data is None:
         import select  # rarely needed
 
         select.select([stream], [], [])
-        data = stream.read(_CHUNK_BYTES)
+        data = stream.read(size)
     return data
 
 
-def _file_size_or_zero(stream: BinaryIO) -> int:
-    try:
-        return os.fstat(stream.fileno()).st_size
-    except OSError:  # it is in memory
-        return 0
+class _LimitedInput(io.BufferedIOBase):
+    """A view of `stream` for `TextIOWrapper`, which knows no limit, cannot wait for a non-blocking pipe, and closes
+    what it has read."""
 
+    name = "input"
 
-def _encoding_of(head: bytes) -> str:
-    """Detect the encoding.
+    def __init__(self, stream: IO[bytes], limit: int) -> None:
+        self._stream, self._limit, self._size = stream, limit, 0
+        with suppress(OSError):  # it is in memory
+            self._check(os.fstat(stream.fileno()).st_size)
 
-    Without a byte order mark, UTF-16 is recognized by the zero byte beside its first character: all our formats begin
-    with ASCII.
-    """
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if head.startswith(mark):
-            return encoding
-    if len(head) >= 2 and head[:2].count(0) == 1:
-        return "utf-16-le" if head[0] else "utf-16-be"
-    return "utf-8"
+    def readable(self) -> bool:
+        return True
+
+    def read1(self, size: int = -1, /) -> bytes:
+        data = read_waiting(self._stream, size)
+        self._size += len(data)
+        self._check(self._size)
+        return data
+
+    def _check(self, size: int) -> None:
+        if size > self._limit:
+            raise BadText(f"larger than the limit of {_size_text(self._limit)} for such a file")
 
 
 def _size_text(size: int) -> str:

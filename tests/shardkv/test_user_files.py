@@ -18,24 +18,27 @@ from shardkv.user_files import (
     text_lines,
     write_private,
 )
+from tests.support.pipes import hesitant_pipe
 
-ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
 
-
-@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_every_way_to_save_a_text_gives_the_same(tmp_path, encoding, end):
     lines = ["a = 'ключ😀'", "", "b\u2028c"] * 6000  # some characters and line ends lie across two chunks
     (file := tmp_path / "text").write_bytes(end.join(lines).encode(encoding))
     assert read_text(file, 1 << 20) == "\n".join(lines)
-    assert list(text_lines(io.BytesIO(file.read_bytes()), 1 << 20, 20)) == lines
+    found = list(text_lines(io.BytesIO(file.read_bytes()), 1 << 20, 20, newline=""))
+    assert found == [line + end for line in lines[:-1]] + lines[-1:]
 
 
 @pytest.mark.parametrize(
     ("data", "told"),
     [
         (b"a\nb\xe4\n", "not UTF-8 text in line 2"),
-        ("a\nb".encode("utf-16")[:-1], "not UTF-16 text in line 2"),
+        (b"a\r\nb\rc\xc3", "not UTF-8 text in line 3"),
+        ("a\nb".encode("utf-16"), "not UTF-8 text in line 1: save it as UTF-8$"),
+        ("a\nb".encode("utf-32"), "not UTF-8 text in line 1: save it as UTF-8$"),
+        ("a\nb".encode("utf-16-le"), "line 1 has a zero byte: save it as UTF-8$"),
         (bytes(10), "line 1 has a zero byte"),
         (b"a\n" * 513, "larger than the limit of 1 KiB"),
         (b"a\n" + b"b" * 101, "line 2 is longer than 100"),
@@ -44,6 +47,18 @@ def test_every_way_to_save_a_text_gives_the_same(tmp_path, encoding, end):
 def test_what_is_no_such_text_is_refused_with_the_cause(data, told):
     with pytest.raises(BadText, match=told):
         list(text_lines(io.BytesIO(data), 1024, 100))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-be", "cp1252"])
+def test_a_bad_byte_far_into_a_file_is_told_with_its_line(encoding):
+    data = ("é\r\n" * 9000).encode(encoding) + b"\xdc\x81\x81"
+    with pytest.raises(BadText, match=f"not {encoding} text in line 9001"):
+        list(text_lines(io.BytesIO(data), 1 << 20, 100, encoding=encoding))
+
+
+def test_a_non_blocking_pipe_is_read_whole_and_stays_open():
+    with hesitant_pipe(b"a\r", b"\n\xc3", b"\xa9\nb") as pipe:
+        assert list(text_lines(pipe, 100, 100)) == ["a\n", "é\n", "b"] and not pipe.closed
 
 
 def test_a_large_file_is_refused_before_it_is_read(tmp_path):

@@ -84,6 +84,8 @@ def csv_rows(
         raise
     except BadText as error:
         raise BadText(f"line {table.line}: {error}") from None
+    except UnicodeEncodeError:  # a few encodings, such as UTF-7, can spell half a surrogate pair
+        raise BadText(f"line {table.line}: the row is not valid Unicode: check --encoding") from None
 
 
 class _TableParser:

@@ -3,15 +3,21 @@ that is not blank, so a pipe needs no option."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from itertools import chain
 from typing import BinaryIO
 
 from shardkv.tools.common.json_rows import parse_row
 from shardkv.tools.loading.csv_rows import KeyValueColumnNames, csv_rows
-from shardkv.tools.loading.decoding import decoded_lines
-from shardkv.tools.loading.rows import BLANK_CHARACTERS, InputRow, InputWarnings, validate_and_batch
-from shardkv.user_files import BadText
+from shardkv.tools.loading.rows import BLANK_CHARACTERS, MAX_LINE_CHARS, InputRow, InputWarnings, validate_and_batch
+from shardkv.user_files import BadText, text_lines
+
+_ENCODING_ADVICE = (
+    "unpack it if it is compressed, and save it as UTF-8 or name its encoding, such as --encoding windows-1252 for "
+    "Excel's CSV or --encoding utf-16 for Unicode text"
+)
+_NAMED_ENCODING_ADVICE = "check --encoding (UTF-16 without a byte order mark is utf-16-le or utf-16-be)"
 
 
 def read_batches(
@@ -23,10 +29,11 @@ def read_batches(
 ) -> Iterator[list[InputRow]]:
     """Parse `stream` as JSON Lines or CSV, and yield its rows in batches.
 
-    Warnings about dropped or ambiguous data are added to `notes`. Raises `BadText`, which names the line, and
+    Warnings about dropped data are added to `notes`. Raises `BadText`, which names the line, and
     `OSError`.
     """
-    lines = decoded_lines(stream, encoding, notes)
+    advice = _NAMED_ENCODING_ADVICE if encoding else _ENCODING_ADVICE
+    lines = text_lines(stream, sys.maxsize, MAX_LINE_CHARS, encoding=encoding or "UTF-8", newline="", advice=advice)
     number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_blank_line(line)), (0, ""))
     if not first:
         return

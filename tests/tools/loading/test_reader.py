@@ -1,13 +1,9 @@
 """Files as people save them load like clean ones, and a bad one is refused with its line."""
 
-import bz2
 import gzip
 import io
-import lzma
-import os
 import re
 import tracemalloc
-import zipfile
 
 import pytest
 
@@ -16,6 +12,7 @@ from shardkv.tools.loading.csv_rows import KeyValueColumnNames
 from shardkv.tools.loading.reader import read_batches
 from shardkv.tools.loading.rows import InputWarnings
 from shardkv.user_files import BadText
+from tests.support.pipes import hesitant_pipe
 
 CSV = 'key,value\n007,1.50\né,"a,;""b"""\n'
 JSON = '{"key": "007", "value": "1.50"}\n{"value": "a,;\\"b\\"", "key_base64": "w6k=", "expires_ms": null}\n'
@@ -59,10 +56,10 @@ def checked(data: bytes) -> int:
     ],
 )
 def test_every_spelling_gives_the_same_rows(text):
-    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be"):
+    for encoding, named in (("utf-8", None), ("utf-8-sig", None), ("utf-8-sig", "utf8"), ("utf-16", "utf-16")):
         for end in ("\n", "\r\n", "\r"):
             for kind in (io.BytesIO, Dripping):
-                found = pairs(kind(text.replace("\n", end).encode(encoding)))
+                found = pairs(kind(text.replace("\n", end).encode(encoding)), encoding=named)
                 assert found == [(b"007", b"1.50"), ("é".encode(), b'a,;"b"')]
 
 
@@ -191,26 +188,26 @@ def test_a_line_break_in_a_header_cell_names_the_option_that_reads_it():
         assert pairs(text, quoting="csv") == [(b"a", b"1")]
 
 
-@pytest.mark.parametrize(("encoding", "text"), [("windows-1252", "€ é…"), ("shift_jis", "ポ表")])
+@pytest.mark.parametrize(
+    ("encoding", "text"), [("windows-1252", "€ é…"), ("shift_jis", "ポ表"), ("utf-16-be", "😀"), ("cp037", "é")]
+)
 def test_another_encoding_is_loaded_with_the_option(encoding, text):
     data = f"key|value\r\n{text}|{text}\r\n".encode(encoding)
     assert read(Dripping(data), encoding=encoding) == ([(text.encode(), text.encode())], [])
-
-
-@pytest.mark.parametrize(("actual", "advice"), [("utf-8", "omit --encoding"), ("cp1252", "--encoding windows-1252")])
-def test_text_that_is_read_in_a_wrong_encoding_gives_a_warning(actual, advice):
-    (note,) = read("key,value\na,5 €\n".encode(actual), encoding="latin-1")[1]
-    assert note.startswith("line 2: ") and advice in note
 
 
 @pytest.mark.parametrize(
     ("data", "options", "message"),
     [
         (CSV.encode("cp1252"), {}, "line 3: .* --encoding windows-1252"),
-        (CSV.encode("utf-8-sig"), {"encoding": "cp1252"}, "omit --encoding"),
-        (CSV.encode("utf-16"), {"encoding": "cp1252"}, "omit --encoding"),
-        ("key,value\na,été\n".encode("utf-16-le"), {"encoding": "cp1252"}, "omit --encoding"),
-        (CSV.encode("utf-16-be"), {"encoding": "cp1252"}, "omit --encoding"),
+        (CSV.encode("utf-16"), {}, "line 1: .* --encoding utf-16"),
+        (JSON.encode("utf-16-be"), {}, "line 1 has a zero byte: .* --encoding utf-16"),
+        (CSV.encode("utf-16"), {"encoding": "cp1252"}, "line 1 has a zero byte: check --encoding"),
+        (CSV.encode(), {"encoding": "utf-16"}, "not utf-16 text in line 1"),
+        ("key,value\na,\0\n".encode("utf-16"), {"encoding": "utf-16"}, "line 2 has a zero byte"),
+        (b"key,value\na,+2AA-\n", {"encoding": "utf-7"}, "line 2: .* not valid Unicode"),
+        (b"key,\\x\n", {"encoding": "unicode_escape"}, "not unicode_escape text in line 1"),
+        (gzip.compress(CSV.encode()), {}, "line 1: unpack it"),
         (b"value|key\nx|y|a\n", {}, "line 2: .* quote a field that contains '.'$"),
         (b"key,value\na,\x81\n", {"encoding": "cp1252"}, "not cp1252 text in line 2"),
         (JSON.encode(), {"quoting": "none"}, "only for CSV"),
@@ -228,38 +225,13 @@ def test_an_error_says_how_to_read_the_file(data, options, message):
         read(data, **options)
 
 
-@pytest.mark.parametrize("encoding", [None, "cp1252"])
-def test_a_compressed_file_is_called_that(encoding):
-    data, packed = CSV.encode(), io.BytesIO()
-    with zipfile.ZipFile(packed, "w") as archive:
-        archive.writestr("rows.csv", data)
-    files = {
-        "gzip": gzip.compress(data),
-        "bzip2": bz2.compress(data),
-        "xz": lzma.compress(data),
-        "zip": packed.getvalue(),
-    }
-    for name, file in files.items():
-        with pytest.raises(BadText, match=f"compressed with {name}:"):
-            read(file, encoding=encoding)
-
-
 def test_a_space_within_a_column_name_does_not_strip_the_values():
     assert pairs(io.BytesIO(b'key,"name, first"\na, b\n'), ("key", "name, first")) == [(b"a", b" b")]
 
 
 def test_a_non_blocking_pipe_is_waited_for():
-    class Late(io.FileIO):
-        def read(self, size):
-            if (data := super().read(size)) is None:
-                os.write(theirs, b"key,value\na,1\n")
-                os.close(theirs)
-            return data
-
-    ours, theirs = os.pipe()
-    os.set_blocking(ours, False)
-    with Late(ours) as stream:
-        assert pairs(stream) == [(b"a", b"1")]
+    with hesitant_pipe(b"key,value\na,1", b"2\n", b"b,3\n") as stream:
+        assert pairs(stream) == [(b"a", b"12"), (b"b", b"3")]
 
 
 BAD = {

@@ -8,7 +8,7 @@ import re
 import zlib
 from collections.abc import Iterator
 from io import SEEK_END, BytesIO
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, cast
 
 from shardkv.tools.testkit.history.edn import read_edn
 from shardkv.tools.testkit.history.history import (
@@ -25,7 +25,7 @@ from shardkv.tools.testkit.history.history import (
 from shardkv.tools.testkit.history.jepsen import EventConverter
 from shardkv.tools.testkit.history.models import is_built_in_model
 from shardkv.tools.testkit.history.search import Model
-from shardkv.user_files import _decoded_chunks, text_lines
+from shardkv.user_files import read_waiting, text_lines
 
 MAX_HISTORY_BYTES = 1 << 30
 """The maximum size of a history file, both before and after decompression."""
@@ -50,7 +50,11 @@ class ParsedHistory(NamedTuple):
 def read_history_text(file: IO[bytes]) -> str:
     """Return the text of `file`, decompressing gzip if needed. Raises `BadHistory` if it is too large, `BadText` or
     `OSError`."""
-    return "\n".join(text_lines(BytesIO(_read_decompressed(file)), MAX_HISTORY_BYTES, MAX_HISTORY_BYTES))
+    return _decode(_read_decompressed(file)).removesuffix("\n")
+
+
+def _decode(data: bytes) -> str:
+    return "".join(text_lines(BytesIO(data), MAX_HISTORY_BYTES, MAX_HISTORY_BYTES))
 
 
 def _read_decompressed(file: IO[bytes]) -> bytes:
@@ -63,17 +67,17 @@ def _read_decompressed(file: IO[bytes]) -> bytes:
     if not data.startswith(GZIP_MAGIC):
         return data
     try:
-        return _read_limited(gzip.GzipFile(fileobj=BytesIO(data)))
+        return _read_limited(cast("IO[bytes]", gzip.GzipFile(fileobj=BytesIO(data))))
     except (EOFError, zlib.error) as error:
         raise OSError(f"it is packed with gzip, and cut off or damaged ({error})") from error
 
 
-def _read_limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
+def _read_limited(file: IO[bytes]) -> bytes:
     parts: list[bytes] = []
     size = 0
-    while part := file.read(1 << 20):
+    while part := read_waiting(file, 1 << 20):
         # A history may be one line of any length, so only its beginning can spare us the rest of an endless one.
-        if len(parts) == 1 and not parts[0].startswith(GZIP_MAGIC):
+        if len(parts) == 1 and not GZIP_MAGIC.startswith(parts[0][:2]):  # a pipe may yield a single byte
             _check_beginning(parts[0])
         parts.append(part)
         if (size := size + len(part)) > MAX_HISTORY_BYTES:
@@ -83,7 +87,7 @@ def _read_limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
 
 def _check_beginning(head: bytes) -> None:
     """Raise `BadHistory` or `BadText` if no history can begin with `head`."""
-    text = next(_decoded_chunks(BytesIO(head), MAX_HISTORY_BYTES))
+    text = _decode(head.rstrip(bytes(range(128, 256))))  # it may end within a character
     if NO_HISTORY_START_PATTERN.match(text):
         is_table = JEPSEN_TABLE_PATTERN.match(text[:200])
         raise BadHistory(JEPSEN_TABLE_MESSAGE if is_table else "it begins neither like JSON nor like EDN")

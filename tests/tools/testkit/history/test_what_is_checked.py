@@ -12,6 +12,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.testkit.history import history_file
 from shardkv.user_files import BadText
 from tests.support.histories import RIGHT, WRONG
+from tests.support.pipes import hesitant_pipe
 from tests.tools.page_contents import PageContents
 
 pytestmark = pytest.mark.virtual
@@ -105,7 +106,7 @@ FORMS = {
     "json lines": lambda edn: "\r\n".join(map(json.dumps, as_json(edn))),
     "gzip": lambda edn: gzip.compress(edn.encode()),
     "byte order mark": lambda edn: edn.encode("utf-8-sig"),
-    "utf-16": lambda edn: edn.replace("\n", "\r\n").encode("utf-16"),
+    "crlf": lambda edn: edn.replace("\n", "\r\n").encode(),
     "named processes": lambda edn: edn.replace(":process 0", ':process "c1"').replace(":process 1", ":process [:n 1]"),
     "printed forms": lambda edn: edn.replace(
         ":error :timeout",
@@ -268,8 +269,22 @@ def test_a_long_input_that_begins_like_no_history_is_not_read_to_its_end(piece, 
     assert file.tell() <= 2 << 20
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("start", [" ,{", "[", ";", "#", "^", "(", " "])
 def test_a_history_may_be_one_long_line(start, encoding):
     text = start + " " * (1 << 20) + "é"
     assert history_file.read_history_text(io.BytesIO(text.encode(encoding))) == text
+
+
+@pytest.mark.parametrize(
+    "data", ['["é"]'.encode(), '["é"]'.encode("utf-8-sig"), gzip.compress('["é"]'.encode(), mtime=0)]
+)
+@pytest.mark.parametrize("cut", [1, 3])
+def test_a_history_in_a_non_blocking_pipe_is_read_whole(data, cut):
+    with hesitant_pipe(data[:cut], data[cut:]) as pipe:
+        assert history_file.read_history_text(pipe) == '["é"]'
+
+
+def test_a_history_in_another_encoding_is_refused_with_the_cure():
+    code, output = run(RIGHT.encode("utf-16"), *REGISTER)
+    assert code == 3 and "save it as UTF-8" in output
