@@ -28,6 +28,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.streams import OutputLost, hide_token
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_UNREACHABLE, EXIT_USAGE, Failure, fail, warn
+from shardkv.user_files import read_waiting
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options
@@ -129,8 +130,11 @@ def _value_from_input() -> bytes:
 
     if sys.stdin.isatty():
         print_progress("type the value, then press Ctrl-D")
+    # Without the buffer, which returns only what has arrived if the parent has left the pipe non-blocking.
+    stream, data = getattr(sys.stdin.buffer, "raw", sys.stdin.buffer), b""
     try:
-        data = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
+        while len(data) <= MAX_VALUE_BYTES and (more := read_waiting(stream, MAX_VALUE_BYTES + 1 - len(data))):
+            data += more
     except OSError as error:
         fail(f"no VALUE is given, and standard input cannot be read: {error.strerror}", EXIT_UNREACHABLE)
     if len(data) > MAX_VALUE_BYTES:
