@@ -30,7 +30,8 @@ from tests.support import forks
 from tests.support.forks import DESCRIPTORS_MAX, MESSAGE_BYTES, ForkRequest
 
 MODULES = (
-    *("rich.console", "rich.table", "shardkv.ctrler.process", "shardkv.tools.serve", "shardkv.tools.cli.main"),
+    *("rich.console", "rich.table", "tomlkit"),
+    *("shardkv.ctrler.process", "shardkv.tools.serve", "shardkv.tools.cli.main"),
     *(f"shardkv.tools.cli.{name}" for name in ("backup", "cluster", "ctrl", "data", "load", "serve", "status")),
     *(f"shardkv.tools.cli.inspect.{name}" for name in ("commands", "peer_commands")),
     *(f"shardkv.tools.inspect.{name}" for name in ("verbs", "cluster.remote", "queries.peer_info", "disk.verify")),

@@ -20,7 +20,7 @@ class TomlEdit:
     """A pending edit of one TOML file. If the file does not exist, it starts with the values `new`. Raises
     `SettingsError`.
 
-    tomlkit is slow to import, so it is used only to add a comment, or to preserve comments or formatting.
+    tomlkit is slow to import, so it is used only to change a file or to read a comment.
     """
 
     def __init__(self, path: Path, new: Mapping[str, Any] | None = None) -> None:
@@ -30,19 +30,18 @@ class TomlEdit:
             self._text = toml_text(new or {}) if self._changed else read_text(path, MAX_TOML_FILE_BYTES)
             self.values = parse_toml(self._text)
         self._document: Any = None
-        self._is_plain = "#" not in self._text and self._text == _toml_text_or_none(self.values)
 
     def _parsed(self) -> Any:
         import tomlkit
 
         if self._document is None:
             with as_settings_errors(self._path):
-                self._document = tomlkit.parse(toml_text(self.values) if self._is_plain else self._text)
+                self._document = tomlkit.parse(self._text)
         return self._document
 
     def comment(self, key: str) -> str:
         """Return the comment at the end of the line of `key`, or "" if there is none."""
-        if key not in self.values or (self._is_plain and self._document is None):
+        if key not in self.values or ("#" not in self._text and self._document is None):
             return ""
         trivia = getattr(self._parsed().item(key), "trivia", None)  # a table in several pieces has none
         return "" if trivia is None else str(trivia.comment).lstrip("#").strip()
@@ -53,10 +52,9 @@ class TomlEdit:
         comment = comment if value is not None and not self.comment(key) else ""
         if self.values.get(key) == value and not comment:
             return
-        if comment or self._document is not None or not self._is_plain:
-            _edit_value(self._parsed(), key, self.values.get(key), value)
-            if comment and hasattr(item := self._document.item(key), "comment"):
-                item.comment(comment)
+        _edit_value(self._parsed(), key, self.values.get(key), value)
+        if comment and hasattr(item := self._document.item(key), "comment"):
+            item.comment(comment)
         if value is None:
             del self.values[key]
         else:
@@ -66,8 +64,8 @@ class TomlEdit:
     def save(self, *, secret: bool = False) -> None:
         """Write the file durably, if it has changed, or has a secret that others may read."""
         text = self._text
-        if self._changed:
-            text = toml_text(self.values) if self._document is None else self._document.as_string()
+        if self._changed and self._document is not None:
+            text = self._document.as_string()
             with as_settings_errors(self._path):
                 if parse_toml(text) != self.values:
                     raise SettingsError(
@@ -75,13 +73,6 @@ class TomlEdit:
                     )
         if self._changed or (secret and permission_warning(self._path)):
             write_durably(self._path, text, secret=secret)
-
-
-def _toml_text_or_none(values: Mapping[str, Any]) -> str | None:
-    try:
-        return toml_text(values)
-    except TypeError:  # a date, which we never write
-        return None
 
 
 def _edit_value(table: Any, key: str, old: Any, new: Any) -> None:
