@@ -111,14 +111,15 @@ class _LimitedInput(io.BufferedIOBase):
 
     def _check(self, size: int) -> None:
         if size > self._limit:
-            raise BadText(f"larger than the limit of {_size_text(self._limit)} for such a file")
+            raise BadText(f"larger than the limit of {size_text(self._limit)} for such a file")
 
 
-def _size_text(size: int) -> str:
+def size_text(size: int) -> str:
+    """Format a number of bytes exactly, in the largest unit that divides it: "16 B", "64 KiB"."""
     for shift, unit in ((30, "GiB"), (20, "MiB"), (10, "KiB")):
-        if size % (1 << shift) == 0:
+        if size and size % (1 << shift) == 0:
             return f"{size >> shift} {unit}"
-    return f"{size} bytes"
+    return f"{size} B"
 
 
 def open_private(path: Path) -> TextIO:

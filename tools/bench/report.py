@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 import os
 import platform
+import statistics
 import sys
 import tempfile
 import time
@@ -90,11 +91,7 @@ def quantile(values: Sequence[float], share: float) -> float:
 
 def median(values: Sequence[float]) -> float:
     """Return the median of `values`, or NaN if there are none."""
-    if not values:
-        return math.nan
-    ordered = sorted(values)
-    middle = len(ordered) // 2
-    return ordered[middle] if len(ordered) % 2 else (ordered[middle - 1] + ordered[middle]) / 2
+    return statistics.median(values) if values else math.nan
 
 
 def relative_range(values: Sequence[float]) -> float:

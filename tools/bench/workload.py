@@ -10,6 +10,8 @@ from itertools import accumulate, product
 from random import Random
 from typing import Any
 
+from shardkv.user_files import size_text
+
 GET_SHARE_BY_OPERATION = {"put": 0.0, "get": 1.0, "95/5": 0.95, "50/50": 0.5}
 """The share of gets in each operation mix, by the mix's name."""
 ZIPF_EXPONENT = 0.99
@@ -63,11 +65,6 @@ class Workload:
         if self.connections != 1:
             words.append(f"{self.connections or self.clients} connections")
         return ", ".join(words)
-
-
-def size_text(size: int) -> str:
-    """Format `size`, a number of bytes, as "16 B" or "64 KiB". KiB is used only for whole multiples."""
-    return f"{size >> 10} KiB" if size >= 1024 and size % 1024 == 0 else f"{size} B"
 
 
 def benchmark_key(number: int, value_bytes: int) -> bytes:

@@ -24,6 +24,7 @@ from shardkv.tools.common.page import (
     Span,
     SpanKind,
 )
+from shardkv.tools.common.words import pluralize
 
 MAX_CHART_POINTS = 600
 """The maximum number of time buckets in a chart. A longer run has several seconds in each."""
@@ -68,7 +69,7 @@ def page(outcome: ChaosOutcome) -> str:
         for line in outcome.findings
     ]
     stalls = _client_stall_cards(outcome.meter.seconds if outcome.meter else [], outcome.bands)
-    result = f"{outcome.verdict.capitalize()} after {len(faults)} fault{'s' * (len(faults) != 1)}."
+    result = f"{outcome.verdict.capitalize()} after {pluralize(len(faults), 'fault')}."
     return Page(
         title,
         blocks,

@@ -28,6 +28,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.streams import OutputLost, hide_token
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_UNREACHABLE, EXIT_USAGE, Failure, fail, warn
+from shardkv.tools.common.words import noun_for
 from shardkv.user_files import read_waiting
 
 if TYPE_CHECKING:
@@ -250,7 +251,7 @@ def delete(
     elif prefix is not None and key is None and version is None:
         confirm(f"The prefix is empty. Delete all keys in {connect or folder}?", yes=yes or prefix != "")
         count = _delete_prefix(argument_bytes(prefix), folder, connect, deadline)
-        print_write_result(as_json, {"deleted": count}, f"deleted {count:,} key{'s' * (count != 1)}")
+        print_write_result(as_json, {"deleted": count}, f"deleted {count:,} {noun_for(count, 'key')}")
     else:
         raise click.UsageError("give either KEY or --prefix; --version needs KEY")
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from shardkv.tools.common.failed_test import FailedTest, Step, shortened
 from shardkv.tools.common.page import COLOUR_BAD, Axis, Card, Lane, Lanes, Page, Span, SpanKind
+from shardkv.tools.common.words import pluralize
 
 MAX_LISTED_STEPS = 100
 """How many of the test's last steps are listed beside the chart."""
@@ -84,7 +85,7 @@ def step_cards(steps: Sequence[Step], axis: Axis, failed: Step | None = None) ->
         tone = "bad" if step is failed else ""
         cards.append(Card(step.text, tone=tone, during=(begin, end), tab=EVENTS_TAB))
     cards.sort(key=lambda card: (card.during or (0,))[0])
-    heading = f"{len(cards)} step{'s' * (len(cards) != 1)}"
+    heading = pluralize(len(cards), "step")
     return {
         f"{heading}: the last {MAX_LISTED_STEPS}" if len(cards) > MAX_LISTED_STEPS else heading: cards[
             -MAX_LISTED_STEPS:

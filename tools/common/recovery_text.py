@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from shardkv.raftlog.types import LogId
+from shardkv.tools.common.words import noun_for
 
 if TYPE_CHECKING:
     from shardkv.ctrler.request_types import RecoveryRequest
@@ -44,7 +45,7 @@ def format_shard_source(shards: Collection[int], source: str) -> str:
     """Say that these shards come from the source with this name."""
     more = f" and {len(shards) - _MAX_NAMED_SHARDS}{_MORE_WORD}" if len(shards) > _MAX_NAMED_SHARDS else ""
     return (
-        f"shard{'s' if len(shards) != 1 else ''} "
+        f"{noun_for(len(shards), 'shard')} "
         f"{', '.join(map(str, sorted(shards)[:_MAX_NAMED_SHARDS]))}{more}{_FROM_WORD}{source}"
     )
 

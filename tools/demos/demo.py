@@ -48,6 +48,7 @@ from shardkv.tools.cluster.peer_failures import peer_damage, peer_deaths
 from shardkv.tools.cluster.remote.peer_calls import controller_client, open_rpc_client, peer_statuses
 from shardkv.tools.common.failed_test import Step
 from shardkv.tools.common.page import Card
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.reader_client import ask, peer_info
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_TEST_STEP, RECORD_FILE, KnownExit, ScenarioRecord
 from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
@@ -195,7 +196,7 @@ async def run_demo(
     set_token_env_for_new_clusters()
     layout = Layout(ctrl_peers=peers, groups=2, replicas=3, store=store, join=False, lease_reads=lease_reads)
     try:
-        tell(f"Starting {peers} controller{'s' * (peers > 1)}, and groups 1 and 2 with 3 processes each.")
+        tell(f"Starting {pluralize(peers, 'controller')}, and groups 1 and 2 with 3 processes each.")
         async with demo_cluster(folder, layout, tell, outcome) as demo:
             demo.copy_to = copy_to
             demo.kills = [] if kills is None else kills

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from shardkv.tools.common.progress_line import ProgressLine
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.testkit.check_crashes.crash_test import CrashTest, RecordedRun, StateAfterFault
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_tree
 from shardkv.tools.testkit.check_crashes.forks import CAUSE_TIMEOUT
@@ -131,7 +132,7 @@ class BaseSweep(ABC):
     def summary(self, remarks: list[str]) -> str:
         """Return one line that says how many states or runs were tried, in how many the check failed, and what was left
         out. It includes the `remarks`."""
-        tried = f"{self._count} {self.unit}{'' if self._count == 1 else 's'}"
+        tried = pluralize(self._count, self.unit)
         if self.is_exhaustive:
             tried = f"all {tried}"
         elif self._is_sample:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from shardkv.tools.common.user_code import SourceLine
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.testkit.powercut.rules import SECTOR_BYTES
 from shardkv.tools.testkit.world.disk.model import File
 
@@ -56,7 +57,7 @@ class CallLog:
         """Record that the latest logged call has written `data` to `file` at `offset`."""
         call = self._note_unsynced(file)
         call.offset, call.data = offset, data
-        call.text += f" ({len(data)} byte{'s' if len(data) != 1 else ''} at {offset})"
+        call.text += f" ({pluralize(len(data), 'byte')} at {offset})"
 
     def note_resize(self, file: File, size_bytes: int) -> None:
         """Record that the latest logged call sets the length of `file` to `size_bytes`. Call this before the file is
