@@ -42,6 +42,8 @@ from shardkv.tools.common.failure import (
 from shardkv.user_files import BadText
 
 if TYPE_CHECKING:
+    from rich.live import Live
+
     from shardkv.raftlog.net.access import Token
     from shardkv.tools.cluster.remote.known_peers import KnownPeers
     from shardkv.tools.cluster.remote.running import RunningCluster
@@ -353,25 +355,47 @@ def print_json(value: Any) -> None:
     click.echo(json.dumps(value, default=lambda other: other.hex() if isinstance(other, bytes) else str(other)))
 
 
+_status_lines: list[Live] = []
+"""The status lines that are open on the terminal."""
+
+
 def print_progress(line: str) -> None:
-    """Print a progress message on standard error, but only if that is a terminal."""
+    """Print a progress message on standard error, but only if that is a terminal. It takes the place of a status line,
+    whose next text appears below it."""
     if sys.stderr.isatty():
+        for status in _status_lines:
+            status.stop()
         click.echo(f"  {line}", err=True)
 
 
 @contextmanager
 def open_status_line(*, enabled: bool = True) -> Iterator[Callable[[str], None]]:
     """Yield a function that shows a text in one continually overwritten line on standard error, if that is a terminal.
-    The line is erased at the end."""
+    An empty text erases the line, and so does the end."""
+    if not (enabled and sys.stderr.isatty()):
+        yield lambda text: None
+        return
+    from rich.live import Live
+    from rich.text import Text
+
+    # Rich must not replace the streams, which hide secrets.
+    console = rich_console(sys.stderr)
+    status = Live(console=console, auto_refresh=False, transient=True, redirect_stdout=False, redirect_stderr=False)
 
     def show(text: str) -> None:
-        if enabled and sys.stderr.isatty():
-            click.echo(f"\r\x1b[K{text}", err=True, nl=False)
+        if not text:
+            status.stop()
+            return
+        status.start()
+        console.show_cursor()  # or a command that is killed or suspended would leave the terminal without one
+        status.update(Text(text, no_wrap=True, overflow="ellipsis"), refresh=True)
 
+    _status_lines.append(status)
     try:
         yield show
     finally:
-        show("")
+        _status_lines.remove(status)
+        status.stop()
 
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
