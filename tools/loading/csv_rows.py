@@ -266,7 +266,9 @@ def _parse_expiry(cell: str) -> int | None:
 
 
 def _column_name(cell: str) -> str:
-    return cell.strip().lower()
+    name = cell.strip().lower()
+    # As an unknown column it would be dropped, and the keys would never expire.
+    return "expires_ms" if name in ("expires ms", "expires-ms", "expiresms") else name
 
 
 def _column_spellings(name: str) -> tuple[str, str]:

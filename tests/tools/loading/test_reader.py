@@ -79,6 +79,12 @@ def test_an_expiry_may_be_written_as_pandas_writes_it():
         assert repr(expires_ms) == "1893456000000"
 
 
+@pytest.mark.parametrize("name", [b"Expires Ms", b"expires-ms", b"expiresMs"])
+def test_the_expiry_is_not_lost_if_its_column_is_spelled_in_another_way(name):
+    ((row,),) = read_batches(io.BytesIO(b"key,value,%s\na,,5\n" % name), KeyValueColumnNames(), InputWarnings())
+    assert row[3] == 5
+
+
 @pytest.mark.parametrize(("is_pipe", "end", "warnings"), [(True, b"", 1), (True, b"\n", 0), (False, b"", 0)])
 def test_a_pipe_that_ends_within_a_row_gives_a_warning(is_pipe, end, warnings):
     stream = Dripping(b"key,value\na,12" + end)
