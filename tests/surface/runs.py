@@ -189,6 +189,8 @@ def _undo(run: Runner) -> None:
     run("inspect diff good.backup bad.backup --json", "the backups differ")
     name = run("inspect history shardkv-data --prefix undo/ --json")[-2]["run"]
     run(f"inspect undo shardkv-data {name} --output undo.jsonl --json")
+    run("put undo/key newer")
+    run("load undo.jsonl --json", "a key has changed")
 
 
 def _live_files(run: Runner) -> None:

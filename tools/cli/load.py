@@ -27,7 +27,8 @@ from shardkv.tools.cli.common import (
     printable_text,
 )
 from shardkv.tools.cli.data import has_embedded_store, print_row, print_write_result, run_with_client, wall_ms
-from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, Failure, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, Failure, fail, warn
+from shardkv.tools.common.words import pluralize
 from shardkv.tools.loading.csv_rows import KeyValueColumnNames
 from shardkv.tools.loading.duplicates import validate_and_count_rows
 from shardkv.tools.loading.preview import Preview
@@ -53,6 +54,11 @@ def _parse_encoding(context: click.Context, option: click.Parameter, name: str |
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
 @click.option("--keep-existing", is_flag=True, help="Write only the keys that are missing.")
+@click.option(
+    "--unconditional",
+    is_flag=True,
+    help="Write the rows of an undo even if their keys have changed, as in another or a recovered cluster.",
+)
 @click.option(
     "--skip-locks",
     is_flag=True,
@@ -85,20 +91,24 @@ def load(
     """Write the rows of FILE, or with - of standard input: JSON Lines from `scan --json`, or CSV with a header.
 
     A file is checked completely before the first write. A pipe is loaded as it arrives. Expired rows are skipped.
+    A row from `inspect undo` is written only if its key is still as the accident left it. Other keys are named.
 
     \b
     Example: shardkv load prices.csv
              shardkv scan --json --dir old | shardkv load - --dir new
 
-    JSON keys: written; the skipped rows existing, expired and locks; unknown (rows that may have been written); line
-    (the input is loaded up to it). With --dry-run, one object per key instead: key, version, value. Exit codes: 2 bad
-    input, 3 it failed before any write, 4 it failed after some rows were or may have been written.
+    JSON keys: written; the skipped rows existing, expired and locks, and of an undo identical (the key has the saved
+    value) and changed; unknown (rows that may have been written); line (the input is loaded up to it). With --dry-run,
+    one object per key instead: key, version, value. Exit codes: 1 an undo left changed keys alone, 2 bad input, 3 it
+    failed before any write, 4 it failed after some rows were or may have been written.
     """
     if create and (connect is not None or dry_run):
         raise click.UsageError("--create cannot be combined with --connect, SHARDKV_CONNECT or --dry-run")
     columns = KeyValueColumnNames(options["key_column"], options["value_column"])
     preview = Preview(wall_ms, partial(print_row, as_json=as_json), _print_key_note)
-    writer = Writer(wall_ms, options["keep_existing"], options["skip_locks"], preview if dry_run else None)
+    writer = Writer(
+        wall_ms, options["keep_existing"], options["skip_locks"], preview if dry_run else None, options["unconditional"]
+    )
     counts, notes = writer.counts, InputWarnings()
     interrupt_on_sigterm()
     try:
@@ -108,6 +118,7 @@ def load(
             _print_notes_at_end(notes),
             open_status_line(enabled=not dry_run) as show,
         ):
+            writer.show_changed = partial(_print_changed_key, show)
             read = partial(read_batches, stream, columns, quoting=options["quoting"], encoding=options["encoding"])
             total = _validate_and_count_rows(stream, read, show) if stream.seekable() else None
             if create and not has_embedded_store(folder):
@@ -127,6 +138,14 @@ def load(
         warn(f"dry run: {_summary(counts, 'would be written')}; {preview.summary()}")
     else:
         print_write_result(as_json, asdict(counts), _summary(counts))
+    if counts.changed:
+        way = "if this is another or a recovered cluster, add --unconditional"
+        fail(f"the undo leaves {pluralize(counts.changed, 'changed key')} alone: {way}", EXIT_NEGATIVE)
+
+
+def _print_changed_key(show: Callable[[str], None], key: bytes) -> None:
+    show("")  # or the note would continue the line of the progress
+    _print_key_note(key, "changed since the accident, and left alone")
 
 
 def _print_key_note(key: bytes, what: str) -> None:
@@ -187,6 +206,7 @@ async def _write_batches(
 
 def _summary(counts: LoadRowCounts, verb: str = "written") -> str:
     skipped = {"existing": counts.existing, "expired": counts.expired, "lock-like": counts.locks}
+    skipped |= {"already restored": counts.identical, "changed": counts.changed}
     parts = ", ".join(f"{count:,} {what}" for what, count in skipped.items() if count)
     return f"{counts.written:,} row{'s' * (counts.written != 1)} {verb}" + (parts and f", skipped {parts}")
 

@@ -3,18 +3,37 @@
 Example: {"key": "a", "version": 3, "value": "text", "expires_ms": 1767225600000}
 
 A key or value that is not UTF-8 is in `key_base64` or `value_base64` instead. `expires_ms` is wall time, in ms since
-1970, and only a key that expires has it.
+1970, and only a key that expires has it. A row of `shardkv inspect undo` also has the fields of an `UndoCondition`.
 """
 
 from __future__ import annotations
 
 import json
 from binascii import a2b_base64, b2a_base64
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardkv.user_files import BadText, without_secrets
 
-_ROW_FIELDS = frozenset(("key", "key_base64", "value", "value_base64", "version", "expires_ms"))
+
+class UndoCondition(NamedTuple):
+    """What an accident has left under a key. A load writes the row only while the key is still like that.
+
+    `if_version` is the version of the bad value, or 0 if the accident deleted the key. `if_expires_ms` is the wall time
+    at which the bad value expires, or None. From then on, a missing key is what the accident has left.
+    """
+
+    if_version: int
+    if_expires_ms: int | None = None
+
+    def json_fields(self) -> dict[str, int]:
+        """Return the fields that add this condition to a row."""
+        return {name: number for name, number in self._asdict().items() if number is not None}
+
+
+ParsedRow = tuple[bytes, bytes, int | None, UndoCondition | None]
+"""A row's key, value, `expires_ms` and condition."""
+
+_ROW_FIELDS = frozenset(("key", "key_base64", "value", "value_base64", "version", "expires_ms", *UndoCondition._fields))
 _DECODER = json.JSONDecoder(object_pairs_hook=tuple)  # a dict would hide a repeated field
 _scan_json_value = _DECODER.scan_once  # type: ignore[attr-defined]  # `raw_decode` without its Python wrapper
 
@@ -35,9 +54,9 @@ def json_row(key: bytes, value: bytes, version: int, expires_ms: int | None = No
     return row
 
 
-def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
-    """Parse a JSON line into its key, value and `expires_ms`. Raises `BadText` if it is invalid, including for an
-    unknown field, whose data would be lost."""
+def parse_row(line: str) -> ParsedRow:
+    """Parse a JSON line. Raises `BadText` if it is invalid, including for an unknown field, whose data would be
+    lost."""
     try:  # the usual row, in less than half the time
         pairs, end = _scan_json_value(line, 0)
         count, expires_ms = len(pairs), None
@@ -47,9 +66,9 @@ def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
         is_usual = first == "key" and (count == 2 or (count == 3 and pairs[1][0] == "version"))
         if is_usual and end == len(line) and type(pairs) is tuple:
             if last == "value":
-                return key.encode(), value.encode(), expires_ms
+                return key.encode(), value.encode(), expires_ms, None
             if last == "value_base64":
-                return key.encode(), a2b_base64(value, strict_mode=True), expires_ms
+                return key.encode(), a2b_base64(value, strict_mode=True), expires_ms, None
     except (ValueError, TypeError, LookupError, AttributeError, RecursionError, StopIteration):
         return _parse_row_fields(_decode_json(line))
     return _parse_row_fields(pairs if end == len(line) else _decode_json(line))
@@ -65,7 +84,7 @@ def _decode_json(line: str) -> Any:
         raise BadText("the JSON is nested too deeply, or has a number that is too long") from None
 
 
-def _parse_row_fields(pairs: Any) -> tuple[bytes, bytes, int | None]:
+def _parse_row_fields(pairs: Any) -> ParsedRow:
     if type(pairs) is not tuple:
         raise BadText('each line must be one object, such as {"key": "a", "value": "1"}')
     row = dict(pairs)
@@ -73,12 +92,26 @@ def _parse_row_fields(pairs: Any) -> tuple[bytes, bytes, int | None]:
         raise BadText("the object has the same field twice")
     if not _ROW_FIELDS.issuperset(row):
         raise BadText(_unknown_field_message(row))
-    expires_ms = row.get("expires_ms")
-    if type(expires_ms) is float and expires_ms.is_integer():  # pandas writes a column with gaps like this
-        expires_ms = int(expires_ms)
-    if expires_ms is not None and type(expires_ms) is not int:
-        raise BadText("expires_ms must be a whole number of milliseconds since 1970")
-    return _field_bytes(row, "key", "key_base64"), _field_bytes(row, "value", "value_base64"), expires_ms
+    expires_ms = _time_field(row, "expires_ms") if "expires_ms" in row else None
+    condition = _condition(row) if "if_version" in row or "if_expires_ms" in row else None
+    return _field_bytes(row, "key", "key_base64"), _field_bytes(row, "value", "value_base64"), expires_ms, condition
+
+
+def _time_field(row: dict[str, Any], name: str) -> int | None:
+    time_ms = row.get(name)
+    if type(time_ms) is float and time_ms.is_integer():  # pandas writes a column with gaps like this
+        return int(time_ms)
+    if time_ms is not None and type(time_ms) is not int:
+        raise BadText(f"{name} must be a whole number of milliseconds since 1970")
+    return time_ms
+
+
+def _condition(row: dict[str, Any]) -> UndoCondition:
+    version = row.get("if_version")
+    # A float may have been rounded to the version of a newer value.
+    if type(version) is not int or not 0 <= version < 1 << 63:
+        raise BadText("if_version must be a version, or 0 for a missing key")
+    return UndoCondition(version, _time_field(row, "if_expires_ms"))
 
 
 def from_base64(name: str, text: str) -> bytes:

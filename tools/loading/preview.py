@@ -12,8 +12,8 @@ from shardkv.errors import KvError, NoKey
 from shardkv.tools.loading.rows import InputRow
 from shardkv.wire.replies import Row, Versioned
 
-KEYS_PER_PREVIEW_READ = 128
-"""The number of keys that are read in one request. It is small because each stored value may be large."""
+KEYS_PER_READ = 128
+"""The number of keys that a load reads in one request. It is small because each stored value may be large."""
 
 
 @dataclass
@@ -38,9 +38,9 @@ class Preview:
         key that would be written, and 0 for the others. Raises `KvError`."""
         results = {}
         keys = list(rows)
-        for first in range(0, len(keys), KEYS_PER_PREVIEW_READ):
+        for first in range(0, len(keys), KEYS_PER_READ):
             same_value = []
-            for key, found in (await kv.get_many(keys[first : first + KEYS_PER_PREVIEW_READ])).items():
+            for key, found in (await kv.get_many(keys[first : first + KEYS_PER_READ])).items():
                 results[key] = int(isinstance(found, NoKey) or not keep_existing)
                 if not isinstance(found, Versioned):
                     self._record_missing_key(key, found)

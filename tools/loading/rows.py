@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from shardkv.tools.common.json_rows import UndoCondition
 from shardkv.user_files import BadText
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 
-InputRow = tuple[int, bytes, bytes, int | None]
-"""One row of input: (line number, key, value, `expires_ms`). It is a plain tuple because a named tuple would take a
-third of the parsing time."""
+InputRow = tuple[int, bytes, bytes, int | None, UndoCondition | None]
+"""One row of input: (line number, key, value, `expires_ms`, condition). It is a plain tuple because a named tuple would
+take a third of the parsing time."""
 
 BATCH_ROWS, BATCH_BYTES = 16_384, 8 << 20
 """The limits of a batch: it ends when it reaches this number of rows, or this many bytes of values."""
@@ -49,7 +50,7 @@ def validate_and_batch(rows: Iterable[InputRow]) -> Iterator[list[InputRow]]:
     batch: list[InputRow] = []
     size = 0
     for row in rows:
-        line, key, value, expires_ms = row
+        line, key, value, expires_ms, _ = row
         if len(key) > MAX_KEY_BYTES:
             raise BadText(f"line {line}: the key has {len(key):,} bytes, and the limit is {MAX_KEY_BYTES}")
         if len(value) > MAX_VALUE_BYTES:

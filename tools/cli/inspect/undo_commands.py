@@ -95,9 +95,9 @@ def undo(
     run from the Redis port, or without a session, may be the work of several programs with one token. The undo then
     says so in its limits: narrow it with --since, --until or --prefix.
 
-    The load overwrites what is written to these keys after this command, so pause their writers first. Exit code 1 if
-    the undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an
-    incomplete or empty undo would replace an older file.
+    The load restores a key only if it is still as the runs left it, so its writers need no pause. Exit code 1 if the
+    undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an incomplete or
+    empty undo would replace an older file.
 
     \b
     Example: shardkv inspect undo shardkv-data delete-49cb75d3b2adbea1-1769860800250+12 --output undo.jsonl
@@ -169,9 +169,10 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
         descriptor, part = mkstemp(".part", "undo-", file.parent)
         try:
             with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
-                for key, _, old, _, _ in found.outcomes():
-                    if old is not None:
-                        stream.write(json.dumps(json_row(key, old.value, old.version, old.expires_ms)) + "\n")
+                for key, _, old, _, _, condition in found.outcomes():
+                    if old is not None and condition is not None:
+                        row = json_row(key, old.value, old.version, old.expires_ms) | condition.json_fields()
+                        stream.write(json.dumps(row) + "\n")
                 stream.flush()
                 sync_descriptor(descriptor)  # soon it may be the only copy of these values
             Path(part).replace(file)
@@ -182,7 +183,7 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
 
 
 def _json_rows(found: UndoPlan) -> Iterator[Row]:
-    for key, outcome, _, other, _ in found.outcomes():
+    for key, outcome, _, other, *_ in found.outcomes():
         yield {
             **text_or_base64_field("key", key),
             "outcome": outcome,
@@ -210,7 +211,7 @@ def _report_lines(found: UndoPlan, request: UndoRequest, file: Path | None, in_h
     saved = pluralize(found.counts["saved"], "key")
     yield f"-- saved {saved} in {file}" if file else f"-- {saved} can be restored: add --output FILE to save them"
     where = ", except for the gaps above," if found.gaps else ""
-    yield f"-- later writes{where} were seen until {format_time(found.seen_until_ms)} UTC; the load overwrites newer ones"
+    yield f"-- later writes{where} were seen until {format_time(found.seen_until_ms)} UTC; the load keeps newer ones too"
     if file and found.counts["saved"]:
         yield f"-- next: `{command('shardkv load', file)}`, with your cluster's --dir or --connect; --dry-run previews it"
 

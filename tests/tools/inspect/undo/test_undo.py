@@ -22,7 +22,7 @@ from shardkv.config import shard_of
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect import undo_commands
 from shardkv.tools.cli.main import cli
-from shardkv.tools.common.json_rows import parse_row
+from shardkv.tools.common.json_rows import UndoCondition, parse_row
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.loading.writer import Writer
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
@@ -98,6 +98,10 @@ def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, monk
             await model.write(kv, rng.choice(kinds), rng.sample(KEYS[:8], 1), b"good %d" % number, is_bad=False)
             await trio.sleep(rng.random())
 
+    async def write_later(kv, key: str, delay_s: float) -> None:
+        await trio.sleep(delay_s)
+        await model.write(kv, "put", [key], b"newer", is_bad=False)
+
     async def story(world, cluster) -> None:
         app, control = tokens.client(cluster, 0, way), cluster.controller_client()
         await model.write(app, "load", KEYS[2:-2], b"first", is_bad=False)
@@ -120,9 +124,16 @@ def test_random_accidents_are_undone_exactly_beside_a_busy_client(tmp_path, monk
         assert bool(found.end["limits"]) == (way != "session")
         assert found.keys.keys() == {key for key, changes in model.changes.items() if any(bad for bad, _ in changes)}
         assert found.having("changed") == {key for key in found.keys if not model.changes[key][-1][0]}
-        await Writer(lambda: world._wall_ms("loader")).write(app, [(1, *row) for row in found.rows])
+        saved, writer = model.restorable(), Writer(lambda: world._wall_ms("loader"))
+        touched = rng.sample(sorted(saved), len(saved) // 2)
+        async with trio.open_nursery() as nursery:  # these writes come before, during and after the load
+            for key in touched:
+                nursery.start_soon(write_later, app, key, rng.choice((0, rng.uniform(0, 0.2))))
+            await trio.sleep(0.1)
+            await writer.write(cluster.client(), [(1, *row) for row in found.rows])
         last = {key: changes[-1][1] for key, changes in model.changes.items() if changes[-1][1]}
         assert {row.key.decode(): row.value async for row in app.scan()} == last | model.restorable()
+        assert writer.counts.written + writer.counts.changed == len(saved)
 
     run_write_scenario(tmp_path / "end", story, seed=seed)
 
@@ -255,7 +266,7 @@ def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> Non
 def test_the_printed_command_keeps_the_prefix_of_its_list(tmp_path) -> None:
     folder = played_steps(tmp_path / "it's", lambda kv: kv.delete_many([ODD, *KEYS]))
     undo_output(*shlex.split(listed_runs(folder, "--prefix", "ff", "--hex")[0][-1]["undo"])[3:])
-    assert parse_row(FILE.read_text().strip()) == (ODD, b"good", None)
+    assert parse_row(FILE.read_text().strip()) == (ODD, b"good", None, UndoCondition(0))
 
 
 def test_a_prefix_finds_the_key_that_a_load_has_sent_as_a_single_put(tmp_path) -> None:
@@ -277,7 +288,10 @@ def test_an_old_expiry_is_kept_and_an_expired_value_is_named(tmp_path) -> None:
     )
     _, _, long, *bad = names(folder)
     found = undone(folder, *bad)
-    assert found.rows == [(b"a0", b"good", None), (b"long", b"good", RunName.parse(long).first_ms + 2 * HOUR_S * 1000)]
+    assert found.rows == [
+        (b"a0", b"good", None, UndoCondition(1, RunName.parse(bad[-1]).first_ms + 100)),
+        (b"long", b"good", RunName.parse(long).first_ms + 2 * HOUR_S * 1000, UndoCondition(2)),
+    ]
     assert found.having("expired") == {"brief"}
 
 
@@ -433,5 +447,6 @@ def test_the_pasted_command_and_a_load_repair_a_running_cluster(used_cluster) ->
         done = subprocess.run([sys.executable, "-m", *shlex.split(line), "--json"], capture_output=True, check=False)
         assert done.returncode == 0, done
         assert json.loads(done.stdout.splitlines()[-1])["seen_until_ms"] >= began_ms
-        assert CliRunner().invoke(cli, ["load", str(FILE), "--dir", str(folder)]).exit_code == 0
-        assert [kv.get(key).value for key in KEYS] == [b"new"] * 2 + [b"old"] * (len(KEYS) - 2)
+        kv.put(KEYS[2], b"new")
+        assert CliRunner().invoke(cli, ["load", str(FILE), "--dir", str(folder)]).exit_code == 1
+        assert [kv.get(key).value for key in KEYS] == [b"new"] * 3 + [b"old"] * (len(KEYS) - 3)

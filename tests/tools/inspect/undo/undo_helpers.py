@@ -10,7 +10,7 @@ from typing import NamedTuple
 from shardkv.client.session import ClientSession
 from shardkv.peer.server import GroupServer
 from shardkv.raftlog.authors import OPERATOR_AUTHOR
-from shardkv.tools.common.json_rows import parse_row
+from shardkv.tools.common.json_rows import ParsedRow, parse_row
 from shardkv.tools.testkit.sim_cluster import group
 from tests.tools.inspect.helpers import read_in_process, run
 from tests.tools.inspect.write_scenarios import listed_runs
@@ -20,13 +20,13 @@ PATIENT = {"deadline_s": 300}
 
 
 class Undone(NamedTuple):
-    rows: list[tuple[bytes, bytes, int | None]]
+    rows: list[ParsedRow]
     keys: dict[str, dict]
     end: dict
 
     @property
     def values(self) -> dict[str, bytes]:
-        return {key.decode(): value for key, value, _ in self.rows}
+        return {key.decode(): value for key, value, *_ in self.rows}
 
     def having(self, outcome: str) -> set[str]:
         return {key for key, row in self.keys.items() if row["outcome"] == outcome}
