@@ -28,6 +28,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import ByteProgressCallback, CheckingWriter, Header, ShardHead, Totals, no_progress
+from shardkv.tools.backup.floor import version_floor_for_restore
 from shardkv.tools.backup.source import ReadOnlyShardRows, checked_rows
 from shardkv.tools.backup.target import BackupTarget, open_backup_target
 from shardkv.wire.limits import MAX_PAGE_BYTES
@@ -133,6 +134,20 @@ def restore_folder(
             shutil.rmtree(path, ignore_errors=True)  # it may have filled the disk
         sync_directory(folder)
         unfinished.rmdir()
+
+
+def raise_floor_of_copy(folder: Path) -> None:
+    """Let the new versions of the closed store in `folder`, an old copy, begin above all that its original has given
+    out. Raises `Refused` and `StoreError`."""
+    machine = KvMachine()
+    with (
+        closing(LmdbEngine.open(folder / STATE_DIR_NAME, kvsrv_tables(machine), EMBEDDED_STORE_STAMP)) as engine,
+        engine.write() as txn,
+    ):
+        record = machine.record(txn, 0)
+        floor = version_floor_for_restore(0, record.changes, wall_ms())
+        raise_format_version_to_level(txn, features.VERSION_FLOORS)
+        machine.put_record(txn, 0, record._replace(changes=floor, removed=floor, floor=floor))
 
 
 def _fill_store(engine: LmdbEngine, keys: ReadOnlyShardRows, floor: int, progress: ByteProgressCallback) -> None:

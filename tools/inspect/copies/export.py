@@ -26,6 +26,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any
 
+from shardkv.errors import Refused
 from shardkv.peer.first_format import MAX_OLD_STAMP_VERSION, OLD_SHARD_RECORD_PREFIX, first_release_state_tables
 from shardkv.places import InitialDataSource, peer_name
 from shardkv.raftlog import features
@@ -451,23 +452,21 @@ NO_KEY_VERSION_FLOOR_WARNING = (
     "the new one will give out again the versions "
     "and lock tokens that came after the export, and it is not checked that the exports fit together"
 )
-EMBEDDED_STORE_WARNING = (
-    "is from a folder of `shardkv.open`, and becomes a folder again. It will reuse the versions and lock tokens that came "
-    "after the export; `shardkv backup --folder` and `shardkv restore` avoid that"
-)
 
 
 def restore_peer(file: Path, directory: Path) -> Row:
     """Create `directory` from the export `file`, as a peer of a new cluster that lives in the parent of `directory`.
     Returns {directory, records, cluster, warning}. Raises `NothingToRead`, `StoreError`; then there is no directory. A
     peer of the first release stays as it was, until `shardkv upgrade` makes a cluster of its folder. A folder of
-    `shardkv.open` stays a folder."""
+    `shardkv.open` stays a folder, and gets the version floor of a restore."""
     with _open_export(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
-    # A folder of `shardkv.open` has a cluster id of zeros.
-    if (is_old := _is_first_release_export(file)) or not any(stamp.cluster):
-        warning = f"{file} {NO_KEY_VERSION_FLOOR_WARNING if is_old else EMBEDDED_STORE_WARNING}"
+    if _is_first_release_export(file):
+        warning = f"{file} {NO_KEY_VERSION_FLOOR_WARNING}"
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
+    if not any(stamp.cluster):  # a folder of `shardkv.open` has a cluster id of zeros
+        imported = import_peer(file, directory, admit=_raise_floor_of_store)
+        return {**imported, "cluster": stamp.cluster.hex(), "warning": ""}
     folder = directory.parent
     name = peer_name(stamp.gid, stamp.peer)
     # `shardkv up` finds a peer's directory by that name.
@@ -494,6 +493,16 @@ def restore_peer(file: Path, directory: Path) -> Row:
         "cluster": manifest.cluster.hex(),
         "warning": "" if has_floor else f"{file} {NO_KEY_VERSION_FLOOR_WARNING}",
     }
+
+
+def _raise_floor_of_store(made: Path) -> None:
+    """Give an imported embedded store its version floor. Raises `StoreError`."""
+    from shardkv.tools.backup.folder import raise_floor_of_copy  # slow to load, and no other query needs it
+
+    try:
+        raise_floor_of_copy(made)
+    except Refused as error:
+        raise CannotOpen(str(error)) from error
 
 
 def _manifest_to_import_into(file: Path, folder: Path, stamp: Stamp) -> Manifest:
