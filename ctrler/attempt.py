@@ -14,7 +14,7 @@ import trio
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S
-from shardkv.ctrler.config_store import CancelMode, Change, CleanupTask
+from shardkv.ctrler.config_store import Change, CleanupTask
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.fan_out import run_all_until_error
@@ -210,30 +210,33 @@ class ChangeAttempt:
         """Take each shard back to its source, unless its target serves it already. Return the shards that stay."""
         if repairs.repair_for_config(self._num) is not None:
             self._moves = self._copied_by_repair()
-        await self._skip_lost_versions(repairs)
-        return await self._for_each(self._moves, self._mover.take_back)
+        installed = [move for move in self._moves if move.shard in self._change.installs]
+        # This comes first, because `take_back` lets the source serve such a shard again at once.
+        await self._skip_lost_versions(repairs, [move for move in installed if isinstance(move.target, RetiredGroup)])
+        stay = await self._for_each(self._moves, self._mover.take_back)
+        # This comes before the history says that the shards stay. After that any controller may send the KEEP, also in
+        # a later cleanup, which cannot know that writes were lost.
+        await self._skip_lost_versions(repairs, [move for move in installed if move.shard in self._mover.given_up])
+        return stay
 
-    async def _skip_lost_versions(self, repairs: Repairs) -> None:
+    async def _skip_lost_versions(self, repairs: Repairs, moves: Sequence[Move]) -> None:
         """Keep a cancelled change from making keys reuse their versions.
 
-        A shard may return to its source although its retired target has accepted writes. The source must then give
-        higher versions than the target can have used.
+        The shards of `moves` return to their sources although their targets may have accepted writes. Each source must
+        then give higher versions than the target can have used. Raises `ChangeOutdated` if one does not confirm that.
         """
-        change, num = self._change, self._num
-        skipped = set(repairs.retired)
-        for shard, source, target in self._moves:
-            back = shard in change.installs and (shard, num) not in repairs.arrived
-            if back and isinstance(target, RetiredGroup) and source is not None and source.gid not in skipped:
-                self._progress.note_step(MoveStep(shard, "keep", source.gid, self._now()), shard)
-                try:
-                    await raise_shard_version_floor(source, shard, num)
-                except (Unavailable, Refused) as error:
-                    if change.cancelled is not CancelMode.ACCEPT_LOSS:
-                        await trio.sleep(CLEANUP_TASK_TIMEOUT_S)
-                        raise ChangeOutdated("the source may be retired by now, or have new addresses") from error
-                    skipped.add(source.gid)
-                finally:
-                    self._progress.note_step(None, shard)
+        for shard, source, _ in moves:
+            # The recovery of a retired source sets a floor itself.
+            if source is None or source.gid in repairs.retired or (shard, self._num) in repairs.arrived:
+                continue
+            self._progress.note_step(MoveStep(shard, "keep", source.gid, self._now()), shard)
+            try:
+                await raise_shard_version_floor(source, shard, self._num)
+            except (Unavailable, Refused) as error:
+                await trio.sleep(CLEANUP_TASK_TIMEOUT_S)
+                raise ChangeOutdated("the source may be retired by now, or have new addresses") from error
+            finally:
+                self._progress.note_step(None, shard)
 
 
 def _max_parallel_moves(moves: Sequence[Move]) -> int:

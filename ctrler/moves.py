@@ -11,7 +11,8 @@ known in these cases:
 * No INSTALL was sent. A controller records this in the store before it sends one
   (`RunningChangeRecord.record_install`).
 * The target has accepted a delete with the change's number. After this it refuses the INSTALL.
-* The target does not answer, and an operator accepts that writes there are lost.
+* The target does not answer, and an operator accepts that writes there are lost. The source must then raise the
+  shard's version floor before the change can end (`ChangeAttempt.undo_moves`).
 
 Otherwise the shard goes to the target, or the change waits for the target's answer.
 """
@@ -64,6 +65,8 @@ class Mover:
     ) -> None:
         self.progress: dict[int, CopyProgress] = {}
         """The progress of each shard whose move has begun, except for those that are created empty."""
+        self.given_up: set[int] = set()
+        """The shards that `take_back` has left at their sources without an answer of their targets."""
         self._change = change
         self._stored = stored
         self._copier = Copier(page_bytes, status_of)
@@ -159,6 +162,7 @@ class Mover:
                     withdrawn = await calls.withdraw()
             if withdrawn is None:
                 self._lost.add(move.target.gid)
+                self.given_up.add(move.shard)
                 return False  # no `keep` yet either: another controller may have got the target's answer
             if not withdrawn:
                 return True

@@ -33,6 +33,7 @@ from shardkv.wire.protocol import (
     Keep,
     ListShards,
     Method,
+    Put,
     RaiseFloor,
     encode_command,
 )
@@ -321,7 +322,7 @@ async def test_a_shard_that_a_retired_target_may_have_served_goes_back_with_high
 
 
 @on_fakes
-async def test_versions_are_not_raised_if_the_target_lives_or_the_source_is_retired_too(rig):
+async def test_versions_are_not_raised_while_the_target_may_answer_or_if_the_source_is_retired_too(rig):
     controller = await interrupted_move(rig, Install, 1, 2)
     rig[2].down = True
     await controller.cancel(CancelMode.ACCEPT_LOSS)
@@ -346,14 +347,48 @@ async def test_such_a_shard_stays_frozen_until_its_source_has_raised_the_version
     assert rig[1].shards() == [0, 2]
 
 
+@pytest.mark.parametrize("is_retired", [False, True])
+@pytest.mark.parametrize("trouble", ["none", "the source is down", "the cleanup sends the keep"])
 @on_fakes
-async def test_an_accepted_loss_asks_a_silent_source_only_once_to_raise_versions(rig):
-    controller = await rig.cluster(1, 2)
-    await rig.post((await rig.config()).leave([1]), installs=frozenset([0, 2]), cancelled=CancelMode.ACCEPT_LOSS)
-    await give_up(controller, 2)
-    rig[1].before(RaiseFloor, silence)
+async def test_an_accepted_loss_gives_out_no_version_twice(rig, trouble, is_retired):
+    controller = await interrupted_move(rig, Install, 1, 2)
+    (key,) = rig[2].fill(0)
+    _, lost_version = rig[2].box.do(Put(key, b"lost"))
+    rig[2].down, rig[1].down = True, trouble == "the source is down"
+    if trouble == "the cleanup sends the keep":
+        rig[1].before(Keep, silence, silence)
+    if is_retired:
+        await give_up(controller, 2)
+    await controller.cancel(CancelMode.ACCEPT_LOSS)
+    job = await rig.begin(controller.init_controller, wait_s=60)
+    assert (await rig.config()).num == (1 if rig[1].down else 2)
+    rig[1].down = False
+    await job.end(60)
+    await controller.cleaner.clean()
+    code, version = rig[1].box.do(Put(key, b"new"))
+    assert code == Code.OK and version > lost_version
+
+
+@on_fakes
+async def test_an_accepted_loss_stops_waiting_for_a_source_that_is_given_up(rig):
+    controller = await interrupted_move(rig, Install, 1, 2)
+    rig[1].down = rig[2].down = True
+    await controller.cancel(CancelMode.ACCEPT_LOSS)
+    job = await rig.begin(controller.init_controller, wait_s=6)
+    assert [(one.step, one.gid) for one in (await controller.status()).steps] == [("keep", 1)]
+    await give_up(controller, 1)
+    await job.end(60)
+    assert (await rig.config()).num == 2
+
+
+@pytest.mark.parametrize("step", [Freeze, Install])
+@on_fakes
+async def test_an_accepted_loss_raises_no_versions_if_nothing_can_be_lost(rig, step):
+    controller = await interrupted_move(rig, step, 1, 2)
+    rig[2].down = step is Freeze
+    await controller.cancel(CancelMode.ACCEPT_LOSS)
     await controller.init_controller()
-    assert (len(rig[1].got(RaiseFloor)), (await rig.config()).num) == (1, 2)
+    assert (await rig.config()).num == 2 and not rig[1].got(RaiseFloor)
 
 
 # --- recoveries ------------------------------------------------------------------------------------------------------

@@ -340,7 +340,8 @@ async def test_the_operator_repeats_a_cancel_that_was_refused(autojump_clock: tr
 
     class ShortOfSpace:
         async def read_state(self) -> SimpleNamespace:
-            return SimpleNamespace(running=SimpleNamespace(config=ShardConfig.initial(1).join({1: ["a"]})))
+            config = ShardConfig.initial(1).join({1: ["a"]})
+            return SimpleNamespace(running=SimpleNamespace(config=config, installs=frozenset()))
 
         async def cancel(self, how: CancelMode, num: int) -> None:
             asked.append(how)

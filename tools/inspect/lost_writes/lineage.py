@@ -487,6 +487,6 @@ class Branch:
             at_parting = self._database.key_state(self.segment, key, self.cut)
             return at_parting.same(theirs) and bool(at_parting.expires_ms) == bool(theirs.expires_ms)
         # A recovery (`_origin`) sets a floor above this segment's count, and each write since has a version above that.
-        # A cancelled move sets none.
+        # A cancelled move need not have set one.
         below_the_floor = self._origin is not None and self.jumped and theirs.version <= self.last.changes
         return below_the_floor or (follows_our_jump and mainline.begins_at_recovery)
