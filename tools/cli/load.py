@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -39,16 +38,12 @@ from shardkv.user_files import BadText
 
 
 def _parse_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
-    """Validate the value of `--encoding`, which must extend ASCII, and return it. Return None if it is unset or a
-    Unicode encoding, which the reader detects by itself."""
+    """Return the value of `--encoding`, if Python knows that encoding of text."""
     try:
-        if name is None or codecs.lookup(name).name.startswith(("utf-8", "utf-16", "utf-32")):
-            return None
-        if b"a,\\n\r\n".decode(name) == "a,\\n\r\n":
-            return name
+        "".encode("utf-8" if name is None else name)
     except (LookupError, ValueError):
-        pass
-    raise click.BadParameter(f"{name!r:.40} is no known encoding that extends ASCII, such as windows-1252")
+        raise click.BadParameter(f"{name!r:.40} is no known encoding, such as windows-1252 or utf-16") from None
+    return name
 
 
 @click.command()
@@ -79,10 +74,13 @@ def _parse_encoding(context: click.Context, option: click.Parameter, name: str |
     "--quoting",
     type=click.Choice(["csv", "none", "backslash"]),
     help="Fields have CSV's quotes, none (sqlite3, psql -A), or backslash escapes (mysql, PostgreSQL's COPY). "
-    "Default: csv, with a warning if in doubt.",
+    "Default: csv, but a row that can be read in two ways is an error.",
 )
 @click.option(
-    "--encoding", metavar="NAME", callback=_parse_encoding, help="For text that is not Unicode, such as windows-1252."
+    "--encoding",
+    metavar="NAME",
+    callback=_parse_encoding,
+    help="For text that is not UTF-8, such as windows-1252 or utf-16.",
 )
 @client_options
 def load(

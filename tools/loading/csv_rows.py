@@ -79,6 +79,7 @@ def csv_rows(
                 to_key(key),
                 to_value(value),
                 None if expiry_at is None else _parse_expiry(cells[expiry_at]),
+                None,
             )
     except BadLine:  # it is from `lines`, which reads ahead
         raise

@@ -73,7 +73,7 @@ def _raise_for_duplicate_key(batches: Iterable[list[InputRow]], hashes: set[int]
     collisions between different keys."""
     lines: dict[bytes, int] = {}
     for batch in batches:
-        for line, key, _, _ in batch:
+        for line, key, _, _, _ in batch:
             if hash(key) in hashes and lines.setdefault(key, line) != line:
                 raise BadText(
                     f"line {line} has the same key as line {lines[key]}: "

@@ -76,7 +76,7 @@ def _json_rows(lines: Iterator[str], first: int) -> Iterator[InputRow]:
     for number, line in enumerate(lines, first):
         if line := line.strip(BLANK_CHARACTERS):
             try:
-                key, value, expires_ms = parse_row(line)
+                key, value, expires_ms, condition = parse_row(line)
             except BadText as error:
                 raise BadText(f"line {number}: {error}") from None
-            yield number, key, value, expires_ms
+            yield number, key, value, expires_ms, condition

@@ -26,22 +26,15 @@ class InputWarnings:
 
     def __init__(self) -> None:
         self._found: dict[str, list[int]] = {}
-        self.muted: set[str] = set()
-        """The texts of the warnings that are counted, but not reported."""
 
     def add(self, line: int, text: str) -> None:
         """Record one occurrence of the warning `text` at line number `line`."""
         self._found.setdefault(text, [line, -1])[1] += 1
 
     def take(self) -> list[str]:
-        """Return the warnings recorded since the last call, formatted for printing, and clear them. Muted warnings are
-        left out."""
+        """Return the warnings recorded since the last call, formatted for printing, and clear them."""
         found, self._found = self._found.copy(), {}  # a thread may still read a pipe
-        return [
-            f"line {line}{f' and {more:,} more' if more else ''}: {text}"
-            for text, (line, more) in found.items()
-            if text not in self.muted
-        ]
+        return [f"line {line}{f' and {more:,} more' if more else ''}: {text}" for text, (line, more) in found.items()]
 
 
 def validate_and_batch(rows: Iterable[InputRow]) -> Iterator[list[InputRow]]:

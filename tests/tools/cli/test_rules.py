@@ -89,7 +89,7 @@ def test_connect_takes_addresses_and_files_as_people_write_them(tmp_path, monkey
     call("init", "--out", tmp_path, *INIT)
     before = _resolve_cluster(tmp_path, {}), need_manifest(tmp_path), read_settings(tmp_path / "server-1-0.toml")
     for file in tmp_path.iterdir():
-        file.write_text(file.read_text(), "utf-16", newline="\r\n")
+        file.write_text(file.read_text(), "utf-8-sig", newline="\r\n")
     assert before == (
         _resolve_cluster(tmp_path, {}),
         need_manifest(tmp_path),

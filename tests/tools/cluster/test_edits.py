@@ -32,7 +32,7 @@ def test_up_leaves_an_edited_file_as_it_is(file, capsys):
     edit(
         file, "gid = 1", "gid=1  # ours\n\n# for Ann\nlease_reads = true\nlisten = '127.0.0.2:9'\nredis = '127.0.0.1:7'"
     )
-    file.write_bytes(before := file.read_text().replace("\n", "\r\n").encode("utf-16"))
+    file.write_bytes(before := file.read_text().replace("\n", "\r\n").encode("utf-8-sig"))
     prepare_cluster(file.parent)
     assert file.read_bytes() == before and not capsys.readouterr().err
 

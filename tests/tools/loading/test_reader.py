@@ -75,7 +75,7 @@ def test_values_are_exact_and_what_is_ignored_is_named():
 
 def test_an_expiry_may_be_written_as_pandas_writes_it():
     for data in (b"key,value,expires_ms\na,,1893456000000.0", b'{"key":"a","value":"","expires_ms":1893456000000.0}'):
-        (((*_, expires_ms),),) = read_batches(io.BytesIO(data), KeyValueColumnNames(), InputWarnings())
+        (((*_, expires_ms, _),),) = read_batches(io.BytesIO(data), KeyValueColumnNames(), InputWarnings())
         assert repr(expires_ms) == "1893456000000"
 
 
