@@ -149,7 +149,9 @@ class ServerHandshake:
                 pending.set_token(hello.token)
                 # Peers may know each other by other addresses than their own, and have no token to put a prefix on.
                 if found[1] is not Role.PEER and await self._is_relayed(stream, hello):
-                    await stream.send_all(Welcome(HandshakeStatus.REFUSED, RELAYED_MESSAGE).encode(protocol))
+                    # `insecure:` also turns TLS off for the client's other connections, which other machines refuse.
+                    cure = RELAYED_MESSAGE + (", or `tls:` to stay encrypted" if self.certificate else "")
+                    await stream.send_all(Welcome(HandshakeStatus.REFUSED, cure).encode(protocol))
                     self._note_refusal(who, f"it has dialled {hello.dialled!r:.60}, which is not this peer's address")
                     return None
                 has_proved = await _challenge_caller(stream, deframer, body, found[0])

@@ -88,8 +88,9 @@ class SmallFiles:
         # An abandoned thread keeps its place in the limiter until it ends, so a disk that hangs collects no threads.
         self._one_thread = trio.CapacityLimiter(1)
         self._changing_files = threading.Lock()
-        """Held by a thread that writes, except while it syncs. A thread that gets it and was abandoned changes nothing
-        more, so it cannot overtake a later write."""
+        """Held by a thread that writes, except while it syncs."""
+        self._latest_writer = 0
+        """The thread that has begun the latest write. An earlier one changes nothing more, so it cannot overtake it."""
         self._tasks: trio.Nursery | None = None
         self._has_task = False
         self._trouble: Callable[[str], None] = lambda text: None
@@ -118,8 +119,13 @@ class SmallFiles:
                 self._trouble(f"no longer waits for a write that hangs: {', '.join(self._pending)}")
         # They stay pending, so a next replica of this process makes them durable. So does the next start, for the list.
         if vital := {name: data for name, data in self._pending.items() if name in _FILES_THAT_KEEP_OUT}:
+            unwritten: Collection[str] = vital
             with trio.move_on_after(FINISH_TIMEOUT_S):
-                await trio.to_thread.run_sync(self._write, vital, (), lambda sync: None, abandon_on_cancel=True)
+                unwritten = await trio.to_thread.run_sync(
+                    self._write, vital, (), lambda sync: None, abandon_on_cancel=True
+                )
+            if unwritten:
+                self._trouble(f"stops without having written {', '.join(unwritten)}")
 
     def _start_task_if_needed(self) -> None:
         if self._pending and self._tasks is not None and not self._has_task:
@@ -152,6 +158,7 @@ class SmallFiles:
     ) -> dict[str, OSError]:
         with self._changing_files:
             trio.from_thread.check_cancelled()
+            self._latest_writer = threading.get_ident()
             return _replace_all(self._directory, batch, failed_before, run_sync)
 
     def _sync_unlocked(self, sync: Callable[[], None]) -> None:
@@ -160,4 +167,7 @@ class SmallFiles:
             sync()
         finally:
             self._changing_files.acquire()
-            trio.from_thread.check_cancelled()  # also after an error, or its clean-up would delete a later write's file
+            # A later write begins only after this one was abandoned, so this raises. It must do so after an error too,
+            # or the clean-up would delete the later write's file.
+            if self._latest_writer != threading.get_ident():
+                trio.from_thread.check_cancelled()

@@ -211,6 +211,30 @@ async def test_a_write_that_was_abandoned_in_a_sync_does_not_go_on_to_an_older_l
     assert contents(tmp_path / "tokens") == b"new"
 
 
+async def test_a_write_that_a_stop_has_abandoned_goes_on_if_no_later_one_has_begun(tmp_path, monkeypatch):
+    began, ends = threading.Event(), threading.Event()
+    monkeypatch.setattr(atomic_file, "sync_descriptor", lambda handle: (began.set(), ends.wait(LIMIT_S)))
+    files = SmallFiles(tmp_path)
+    files.store("addresses", b"book")
+    async with trio.open_nursery() as tasks:
+        files.start(tasks, print)
+        await eventually(began.is_set)
+        tasks.cancel_scope.cancel()
+    ends.set()
+    await eventually(lambda: not files._one_thread.borrowed_tokens)
+    assert [file.name for file in tmp_path.iterdir()] == ["addresses"]
+
+
+async def test_a_stop_says_if_it_could_not_keep_a_revocation(tmp_path):
+    files, said = SmallFiles(tmp_path / "gone"), []
+    async with trio.open_nursery() as tasks:
+        files.start(tasks, said.append)
+        files.store("tokens", b"list")
+        tasks.cancel_scope.cancel()
+    await files.finish()
+    assert said[-1] == "stops without having written tokens"
+
+
 # --- a whole peer ----------------------------------------------------------------------------------------------------
 
 
@@ -296,7 +320,10 @@ async def test_while_a_write_hangs_a_peer_answers_refuses_a_revoked_token_and_st
         peer.controllers.tokens = []
         await peer.polled()
         assert not await peer.answers(SHOP) and await peer.answers(SECRET)
-    assert peer.events[-2]["text"] == "no longer waits for a write that hangs: tokens, epoch"
+    assert [event["text"] for event in peer.events[-3:-1]] == [
+        "no longer waits for a write that hangs: tokens, epoch",
+        "stops without having written tokens",
+    ]
     assert peer.count("stopped") and not (peer.directory / "tokens").exists()
 
 
