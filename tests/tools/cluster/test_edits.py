@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files import token_files
 from shardkv.tools.cluster.files.settings import (
     AUTO_UPDATED_SETTING_COMMENT,
     GroupSpec,
@@ -164,11 +165,23 @@ def test_an_ignore_file_of_the_user_stays_and_gets_a_word(tmp_path, capsys, text
     assert (tmp_path / ".gitignore").read_text() == text and "cluster.secret" in capsys.readouterr().err
 
 
-def test_the_variable_becomes_the_operators_token_with_a_word(tmp_path, monkeypatch, capsys):
+def test_a_new_cluster_does_not_take_the_token_in_the_variable(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SHARDKV_TOKEN", (token := new_token()).text)
-    assert prepare_cluster(tmp_path).token == token and "SHARDKV_TOKEN" in capsys.readouterr().err
-    prepare_cluster(tmp_path)
-    assert not capsys.readouterr().err
+    assert prepare_cluster(tmp_path).token.secret != token.secret and not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("own", [None, "ab" * 32])
+def test_throwaway_clusters_share_a_token_until_the_last_one_ends(tmp_path, monkeypatch, own):
+    monkeypatch.setattr(os, "environ", environment := {"SHARDKV_TOKEN": own} if own else {})
+    monkeypatch.setattr(token_files, "_holders", set())
+    before = dict(environment)
+    token_files.hold_shared_token("test")
+    token_files.hold_shared_token("session")
+    token = prepare_cluster(tmp_path).token
+    token_files.release_shared_token("test")
+    assert environment["SHARDKV_TOKEN"] == token.text != own
+    token_files.release_shared_token("session")
+    assert environment == before
 
 
 def test_a_token_in_the_variable_is_enough_for_calls_and_never_becomes_the_operators(file, monkeypatch):

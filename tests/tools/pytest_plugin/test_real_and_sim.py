@@ -75,6 +75,34 @@ def test_real_imports():
 
 
 @pytest.mark.slow
+@pytest.mark.process
+def test_a_cluster_that_outlives_the_test_that_started_it_keeps_its_token(tmp_path, monkeypatch):
+    monkeypatch.setenv("SHARDKV_TOKEN", "ab" * 32)
+    (tmp_path / "test_it.py").write_text("""
+import os, pytest, shardkv
+from shardkv.testing import ProcessCluster
+
+@pytest.fixture(scope="class")
+def shared(tmp_path_factory):
+    with ProcessCluster(tmp_path_factory.mktemp("shared"), ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        yield cluster
+
+class TestShared:
+    def test_first(self, shardkv_cluster, request):
+        assert "ab" * 32 not in (request.getfixturevalue("shared").folder / "admin.token").read_text()
+
+    def test_later(self, shared):
+        with shardkv.connect_sync(shared.controllers) as kv:
+            kv.put("k", b"v", deadline_s=60)
+
+def test_afterwards():
+    assert os.environ["SHARDKV_TOKEN"] == "ab" * 32
+""")
+    said = run_pytest(tmp_path).stdout
+    assert "3 passed" in said, said
+
+
+@pytest.mark.slow
 def test_a_patched_clock_in_the_first_world_leaves_later_worlds_their_own(tmp_path):
     (tmp_path / "test_it.py").write_text("""
 import time, pytest, trio

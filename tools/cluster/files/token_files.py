@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 from shardkv.places import CA_FILE, SECRET_FILE, TOKEN_FILE
@@ -14,7 +15,6 @@ from shardkv.tools.cluster.files.toml_file import (
     as_settings_errors,
     write_durably,
 )
-from shardkv.tools.common.failure import warn
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, expand_user_path, read_text
 
 
@@ -30,23 +30,66 @@ def _token_from_environment() -> Token | None:
         raise SettingsError(f"SHARDKV_TOKEN: {error}") from None
 
 
+_SHARED_TOKEN_VAR = "_SHARDKV_SHARED_TOKEN"
+"""The private variable with the operator's token of throwaway clusters, such as those of tests and of the demo."""
+
+
+def _shared_token() -> Token | None:
+    """Return the token of throwaway clusters, if clients would find it in SHARDKV_TOKEN."""
+    text = os.environ.get(_SHARED_TOKEN_VAR)
+    return _token_from_environment() if text and text == os.environ.get("SHARDKV_TOKEN") else None
+
+
 def operator_token_for_new_cluster() -> Token:
-    """Return the operator's token for a new cluster: the one in SHARDKV_TOKEN, or else a random one. Its TLS prefix is
-    dropped, because the new cluster decides about TLS. Raises `SettingsError` if the variable is not a valid token."""
-    return replace(_token_from_environment() or new_token(), encrypt=None)
+    """Return the operator's token for a new cluster: a random one, or the one that throwaway clusters share. It has no
+    TLS prefix, because the new cluster decides about TLS.
+
+    A token that the user has put into SHARDKV_TOKEN is never taken: it may be a read-only or a revoked one.
+    """
+    return replace(_shared_token() or new_token(), encrypt=None)
 
 
-_tokens_put_in_env: set[bytes] = set()
-"""The tokens that this process has put into SHARDKV_TOKEN itself."""
+@cache
+def _token_of_this_process() -> Token:
+    return new_token()
 
 
-def set_token_env_for_new_clusters() -> None:
+def set_token_env_for_new_clusters(token: Token | None = None) -> None:
     """Give all clusters that this process and its children make from now on the same operator's token, so that a client
-    of them need not be told which one it is. This sets SHARDKV_TOKEN, unless it is set already."""
-    if not os.environ.get("SHARDKV_TOKEN"):
-        token = new_token()
-        _tokens_put_in_env.add(token.secret)
-        os.environ["SHARDKV_TOKEN"] = token.text
+    of them need not be told which one it is. This replaces SHARDKV_TOKEN with `token` or a random one, unless a token is
+    shared already."""
+    if _shared_token() is None:
+        text = token.text if token else os.environ.get(_SHARED_TOKEN_VAR) or _token_of_this_process().text
+        os.environ["SHARDKV_TOKEN"] = os.environ[_SHARED_TOKEN_VAR] = text
+
+
+_holders: set[object] = set()
+_replaced_variables: dict[str, str | None] = {}
+
+
+def hold_shared_token(holder: object, token: Token | None = None) -> None:
+    """Like `set_token_env_for_new_clusters`, but only until each `holder` has called `release_shared_token`."""
+    _holders.add(holder)
+    if _shared_token() is None:
+        for name in ("SHARDKV_TOKEN", _SHARED_TOKEN_VAR):
+            _replaced_variables.setdefault(name, os.environ.get(name))
+        set_token_env_for_new_clusters(token)
+
+
+def release_shared_token(holder: object) -> None:
+    """End the hold of `holder`, if it has one. After the last hold the environment is as it was, because clients of
+    other clusters would prefer SHARDKV_TOKEN to their own token."""
+    _holders.discard(holder)
+    if _holders:
+        return
+    if _shared_token() is None:  # somebody else has set the variable since, and that stays
+        _replaced_variables.pop("SHARDKV_TOKEN", None)
+    while _replaced_variables:
+        name, value = _replaced_variables.popitem()
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 def path_if_exists(folder: Path, name: str) -> Path | None:
@@ -102,8 +145,3 @@ def write_tokens(folder: Path, secret: Token | None, token: Token | None) -> Non
         write_durably(folder / SECRET_FILE, secret.text + "\n", secret=True)
     if token is not None and not (folder / TOKEN_FILE).exists():
         write_durably(folder / TOKEN_FILE, token.text + "\n", secret=True)
-        if token.secret not in _tokens_put_in_env and token.secret.hex() in os.environ.get("SHARDKV_TOKEN", "").lower():
-            warn(
-                "the token in SHARDKV_TOKEN is now the operator's token of this cluster, and may do everything. If that "
-                "was not meant, make the cluster again without the variable"
-            )
