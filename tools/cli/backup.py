@@ -27,7 +27,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.data import has_embedded_store
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
-from shardkv.tools.cli.streams import others_may_read_output
+from shardkv.tools.cli.streams import make_output_private
 from shardkv.tools.cluster.fork_server import preload_peer_modules
 from shardkv.tools.common.failure import EXIT_USAGE, fail, warn
 
@@ -162,6 +162,8 @@ def backup(
         fail("--without is for a cluster: a folder has no groups", EXIT_USAGE)
     if (piped := file == STDIO_PATH) and sys.stdout.isatty():
         fail("a backup is not written to a terminal: redirect standard output, or name a file", EXIT_USAGE)
+    if piped:
+        make_output_private()
     target: BackupTarget = sys.stdout.buffer if piped else file
     warnings: list[str] = []
     with open_progress_line() as progress:
@@ -204,8 +206,6 @@ def _print_summary(file: Path, totals: Totals, as_json: bool) -> None:
         _warn_of_missing_shards(totals)  # the text names the missing shards, but this row does not
     else:
         click.echo(f"{'standard output' if piped else file}: {format_totals(totals)}, verified", err=piped)
-    if piped and others_may_read_output():
-        warn("other users may read the file that now has the backup: run `chmod 600` on it")
 
 
 def _back_up_disks(

@@ -19,9 +19,11 @@ import re
 import stat
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TextIO
 
 from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_PATTERN
+from shardkv.tools.common.failure import EXIT_USAGE, fail
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -143,16 +145,24 @@ def hide_token(token: str) -> None:
         sys.stderr.secrets += f" {token.lower()}"
 
 
-def others_may_read_output() -> bool:
-    """Return whether standard output is a regular file that all users may read.
-
-    Return False if standard error goes to the same file, because a warning would corrupt the output.
-    """
+def make_output_private() -> None:
+    """If standard output is a regular file, let only its owner use it. Call this before a secret is written there. Fail
+    if all users may read the file, and that cannot be changed."""
     try:
-        out, errors = (os.fstat(stream.fileno()) for stream in (sys.stdout, sys.stderr))
+        descriptor = sys.stdout.fileno()
+        mode = os.fstat(descriptor).st_mode
     except OSError:  # it is in memory
-        return False
-    return stat.S_ISREG(out.st_mode) and bool(out.st_mode & stat.S_IROTH) and not os.path.samestat(out, errors)
+        return
+    if not stat.S_ISREG(mode) or not mode & (stat.S_IRWXG | stat.S_IRWXO):
+        return
+    with suppress(OSError):  # it is another user's, or its file system has no modes; some then even report success
+        os.fchmod(descriptor, mode & stat.S_IRWXU)
+    if os.fstat(descriptor).st_mode & stat.S_IROTH:
+        fail(
+            "all users may read the file that would get this secret, and its mode cannot be changed: "
+            "choose another file, or write to it through `| cat`",
+            EXIT_USAGE,
+        )
 
 
 def rich_console(stream: TextIO, width: int | None = None) -> Console:

@@ -16,7 +16,7 @@ from shardkv.tools.cli.common import (
     run_with_cluster,
 )
 from shardkv.tools.cli.ctrl import ask_controllers
-from shardkv.tools.cli.streams import OutputLost, others_may_read_output
+from shardkv.tools.cli.streams import OutputLost, make_output_private
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, fail, warn
 from shardkv.tools.common.words import join_words
 
@@ -49,6 +49,8 @@ def token() -> None:
 def add(name: str, role: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
     """Create a token and print it. It is shown only once.
 
+    A file to which the output is redirected is made private first.
+
     The role `read` allows reading keys, and `write` also writing them. `admin` allows everything else too: stopping
     peers, changing the configuration, reading disks, and managing tokens.
 
@@ -61,6 +63,7 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     from shardkv.tools.cluster.remote.peer_calls import running_peer_rows, wait_until_token_accepted
 
     known = resolve_addresses_and_token(folder, connect)
+    make_output_private()
     made = new_token(None if known.token is None else known.token.encrypt)
 
     async def work(cluster: RunningCluster) -> list[str]:
@@ -81,8 +84,6 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
             f"the token is not yet accepted by {join_words(rejecting)}. "
             "A peer learns of new tokens from the controllers: check that it can reach them"
         )
-    if others_may_read_output():
-        warn("other users may read the file that now has the token: run `chmod 600` on it")
 
 
 @token.command(name="list")

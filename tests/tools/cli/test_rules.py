@@ -13,8 +13,9 @@ from rich.table import Table
 import shardkv
 from shardkv.client.api import _resolve_cluster
 from shardkv.tools.cli.parameters import HTML_OUTPUT_OPTIONS
-from shardkv.tools.cli.streams import rich_console
+from shardkv.tools.cli.streams import make_output_private, rich_console
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
+from shardkv.tools.common.failure import Failure
 from tests.support.cli import INIT, ROOT, call, file_names, serve
 from tests.surface.names import commands
 
@@ -255,19 +256,27 @@ def test_a_table_takes_nothing_as_markup():
     assert "[/b]" in out.getvalue() and r"[old] :smile: \u001b]0;title" in out.getvalue()
 
 
+def test_no_secret_goes_into_a_file_that_stays_open_to_all(tmp_path, monkeypatch):
+    with (tmp_path / "public").open("w") as file, monkeypatch.context() as patch:
+        os.fchmod(file.fileno(), 0o644)
+        patch.setattr(os, "fchmod", lambda *_: None)
+        patch.setattr(sys, "stdout", file)
+        with pytest.raises(Failure, match="all users may read"):
+            make_output_private()
+
+
 @pytest.mark.slow
 @pytest.mark.process
-def test_a_token_that_is_lost_or_open_to_all_gets_a_word(tmp_path):
+def test_a_lost_token_gets_a_word_and_the_file_of_a_secret_becomes_private(tmp_path):
     here, file = ("--dir", str(tmp_path / "data")), tmp_path / "shop.token"
     try:
         assert call("up", "--detach", "--ctrl-peers=1", "--groups=1", "--replicas=1", *here).exit_code == 0
         lost = shell("> /dev/full", "token", "add", "lost", *here)
         assert lost.returncode == 4 and b"the token lost was made" in lost.stderr
-        for mode in (0o600, 0o644):
+        for mode, words in ((0o644, ("token", "add", "a")), (0o660, ("token", "add", "b")), (0o644, ("backup", "-"))):
             file.touch()
             file.chmod(mode)
-            done = shell(f"> {file}", "token", "add", f"shop{mode}", *here)
-            assert done.returncode == 0 and (b"chmod 600" in done.stderr) == (mode == 0o644)
+            assert shell(f"> {file}", *words, *here).returncode == 0 and file.stat().st_mode & 0o777 == 0o600
         assert shell(f"> {file} 2>&1", "token", "add", "both", *here).returncode == 0
         assert len(file.read_text().split()) == 1
     finally:
