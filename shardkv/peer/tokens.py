@@ -8,7 +8,8 @@ closed. If the controllers do not answer, a peer goes on with the last list, whi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
@@ -73,6 +74,11 @@ def decode_grants_reply(reply: Reply) -> tuple[Grant, ...]:
     return checked_grants(reply.fields[0])
 
 
+def hash_grants(grants: Iterable[Grant]) -> str:
+    """Return a hash that is equal for two lists exactly if they accept the same tokens. It reveals none of them."""
+    return sha256(b"tokens" + b"".join(sorted(grant.verifier for grant in grants))).hexdigest()[:16]
+
+
 class TokenListRefresher:
     """The task that keeps one peer's list of tokens up to date. It calls `changed` after each change."""
 
@@ -84,6 +90,8 @@ class TokenListRefresher:
         self._files = files
         self._changed = changed
         self._grants: tuple[Grant, ...] = ()
+        self.hash = hash_grants(())
+        """The `hash_grants` of the tokens that the peer accepts now."""
         self._is_file_unread = False
         self._heard = trio.current_time()
 
@@ -146,6 +154,7 @@ class TokenListRefresher:
         if grants == self._grants and not self._is_file_unread:
             return
         self._grants, self._is_file_unread = grants, False
+        self.hash = hash_grants(grants)
         self._access.grant({grant.verifier: grant.role for grant in grants})
         self._changed()
         self._store()

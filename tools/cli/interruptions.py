@@ -30,7 +30,7 @@ _MESSAGE_BY_COMMAND_NAMES = {
     (
         "token add",
     ): f"{_OUTCOME_UNKNOWN_PHRASE} the token was made: if `shardkv token list` has it, remove it, and add it again",
-    ("token remove",): f"{_OUTCOME_UNKNOWN_PHRASE} the token is revoked: `shardkv token list` shows that",
+    ("token remove",): f"{_OUTCOME_UNKNOWN_PHRASE} the token is revoked at all peers: run this again to find out",
     ("init",): "the files are complete if there is a cluster.toml: otherwise run it again",
     ("restore",): "the restore does not continue: a rerun with the same backup finishes it",
     ("backup",): "the backup does not continue: its file exists only if it is complete, and a stream may be cut short",

@@ -17,7 +17,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, make_output_private
-from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, fail, warn
+from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, fail, warn
 from shardkv.tools.common.words import join_words
 
 if TYPE_CHECKING:
@@ -109,13 +109,32 @@ def list_(folder: Path, connect: str | None, deadline: float | None, as_json: bo
 @click.argument("name")
 @client_options
 def remove(name: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
-    """Revoke a token. Within 5 seconds it stops working, and its connections are closed.
+    """Revoke a token, and wait until all peers reject it and have closed its connections.
+
+    Exit code 4: the token is revoked, but the named peers have not confirmed that. Run the command again to see whether
+    they know by now: it then exits with 2, as for any name that no token has.
 
     \b
     Example: shardkv token remove shop
     --json: name.
     """
-    ask_controllers(folder, connect, lambda client: client.withdraw(name, deadline_s=deadline or CONTROLLER_TIMEOUT_S))
+    from shardkv.tools.cluster.remote.tokens import revoke_token
+
+    existed, unconfirmed = run_with_cluster(
+        resolve_addresses_and_token(folder, connect),
+        lambda cluster: revoke_token(cluster, name, deadline or CONTROLLER_TIMEOUT_S),
+        blocks=False,
+    )
+    missing = f"there is no token {name!r:.80}"
+    if unconfirmed:
+        state = f"{name} is revoked, but it" if existed else f"{missing}, but a revoked token"
+        fail(
+            f"{state} may still work at {unconfirmed}. A peer learns of a revocation from the controllers: "
+            "check that it runs this release and can reach them, and run this again",
+            EXIT_OUTCOME_UNKNOWN,
+        )
+    if not existed:  # a mistyped name must not pass for a revocation
+        fail(f"{missing}, and all peers reject the revoked ones", EXIT_USAGE)
     if as_json:
         print_json({"name": name})
     else:

@@ -29,6 +29,7 @@ from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.copies.export import BadFile, ExportReader
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.user_files import without_secrets
 from tests.support.cluster_files import run_command, running_controller
 
@@ -99,7 +100,7 @@ def stopped(request, tmp_path_factory):
         assert up.exit_code == 0, up.output
         for name in ("gone", "leaver"):
             token = run_command("token", "add", name, "--role", "admin", "--dir", folder).stdout
-        assert run_command("token", "remove", "gone", "--dir", folder).exit_code == 0
+        assert run_command("token", "remove", "gone", "--dir", folder, "--deadline=60").exit_code == 0
         at = need_manifest(folder).controllers[0]
         refused = run_command("token", "list", "--connect", at, token=f"tls:{TOKEN.text}")
     finally:
@@ -288,3 +289,24 @@ def test_token_add_warns_of_a_peer_that_still_rejects_the_token(tmp_path, monkey
         done = add("rejected")
     assert done.exit_code == 0 and done.stdout == f"{Token.parse(done.stdout).text}\n"
     assert "not yet accepted by server-0-0" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_token_remove_succeeds_only_when_all_peers_reject_the_token(tmp_path):
+    def run(line, deadline=60, token=None):
+        return run_command(*line.split(), "--dir", tmp_path, "--deadline", deadline, token=token)
+
+    with ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        shop, boss, late = (run(f"token add {name} --role admin").stdout for name in ("shop", "boss", "late"))
+        for name, token, caller in (("shop", shop, None), ("boss", boss, boss)):
+            assert run(f"token remove {name}", token=caller).stdout == f"{name} is revoked\n"
+            for peer in cluster.addresses().values():
+                assert "does not know the token" in run_command("inspect", "info", peer, token=token).stderr
+        cluster.run(cluster.kill, "server-1-0")
+        for said in ("late is revoked, but it", "there is no token 'late', but"):
+            done = run("token remove late", deadline=5)
+            assert done.exit_code == 4 and said in done.stderr and "server-1-0" in done.stderr
+        cluster.run(cluster.start, "server-1-0")
+        done = run("token remove late")
+        assert done.exit_code == 2 and "all peers reject" in done.stderr and run("put k v", token=late).exit_code == 2

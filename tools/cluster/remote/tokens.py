@@ -1,40 +1,107 @@
-"""Wait until the peers of a cluster that was copied from another one accept the tokens that came with the copy."""
+"""Wait until the peers of a cluster have the controllers' list of tokens, which they fetch only every few seconds."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from math import inf
 
 import trio
 
-from shardkv.errors import KvError
-from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
-from shardkv.raftlog.net.base import RpcClient
+from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import KvError, Refused, Unavailable
+from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S, hash_grants
+from shardkv.raftlog.net.base import Denied, RpcClient, was_turned_away
 from shardkv.tools.cluster.files.manifest import Manifest
-from shardkv.tools.cluster.remote.peer_calls import controller_client, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, controller_client, peer_statuses, running_peer_rows
+from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.common.failure import warn
+from shardkv.tools.common.words import join_words
+
+ASK_AGAIN_S = 0.1
+
+
+async def _wait_for_current_list(
+    rpc: RpcClient, controllers: ControllerClient, waiting: dict[str, str], *, skips_silent: bool = False
+) -> None:
+    """Remove each peer from `waiting`, {name: address}, once it has a list of tokens that the controllers have had since
+    this call. Return when none is left; there is no deadline. `skips_silent` also removes peers that report no list."""
+    recent: set[str | None] = {None} if skips_silent else set()
+    while waiting:
+        recent.add(hash_grants(await controllers.tokens(deadline_s=None)))
+        statuses = await peer_statuses(rpc, waiting, held=True)
+        # Another peer may have got the address of a silent one.
+        hashes = {name: status.get("tokens_hash") for name, status in statuses.items() if status["name"] == name}
+        for name in [name for name in waiting if hashes.get(name) in recent]:
+            del waiting[name]
+        await trio.sleep(ASK_AGAIN_S * bool(waiting))
+
+
+async def _wait_until_denied(rpc: RpcClient, waiting: dict[str, str]) -> None:
+    """Remove each peer from `waiting` once it refuses the token of `rpc`. Return when none is left."""
+    while waiting:
+        denied: dict[str, str] = {}
+        with suppress(Denied):
+            await peer_statuses(rpc, waiting, denied=denied, held=True)
+        for name in denied:
+            del waiting[name]
+        await trio.sleep(ASK_AGAIN_S * bool(waiting))
 
 
 async def wait_until_peers_know_tokens(rpc: RpcClient, manifest: Manifest, names: Sequence[str]) -> None:
     """Wait until the peers called `names` know the cluster's access tokens, so that they do not refuse a client that
     has one. `manifest` describes the cluster and gives the peers' addresses, and `rpc` makes the calls.
 
-    The controllers keep the list of tokens, and each peer fetches it only every `TOKEN_POLL_INTERVAL_S` seconds. This
-    returns at once if the list is empty, and does not wait for a peer that does not answer. After five such intervals
-    it prints a warning and returns.
+    This returns at once if the list is empty, and does not wait for a peer that does not answer. After five of the
+    peers' polls it prints a warning and returns.
     """
-    from shardkv.peer.admin import STATUS_CACHE_S  # it loads much of a peer
-
-    began, waiting = trio.current_time(), {name: at for name, at in manifest.addresses().items() if name in names}
+    controllers = controller_client(rpc, manifest.controllers)
+    waiting = {name: at for name, at in manifest.addresses().items() if name in names}
     with trio.move_on_after(5 * TOKEN_POLL_INTERVAL_S), suppress(KvError):
-        if waiting and not await controller_client(rpc, manifest.controllers).tokens(deadline_s=None):
+        if waiting and not await controllers.tokens(deadline_s=None):
             return
-        while waiting:
-            waited_s = trio.current_time() - began - STATUS_CACHE_S  # a status may be this old
-            statuses = await peer_statuses(rpc, waiting)
-            unheard_s = {name: status.get("controllers_unheard_s", -inf) for name, status in statuses.items()}
-            waiting = {name: waiting[name] for name in statuses if unheard_s[name] >= waited_s}
-            await trio.sleep(2 * STATUS_CACHE_S * bool(waiting))
+        await _wait_for_current_list(rpc, controllers, waiting, skips_silent=True)
     if waiting:
         warn(f"{', '.join(waiting)} may not know the tokens yet, and would refuse them until the controllers answer")
+
+
+async def revoke_token(cluster: RunningCluster, name: str, deadline_s: float) -> tuple[bool, str]:
+    """Revoke the token `name`, and wait up to `deadline_s` until all peers of the controllers and of the configuration's
+    groups have confirmed that. If there is no such token, still wait, because an earlier call may have revoked it.
+
+    Return whether there was such a token, and which peers have not confirmed, in words, or "" if all have. Raises
+    `Unavailable` and `Refused` only if the revocation itself fails, or may have failed.
+    """
+    controllers, own = cluster.controllers, cluster.known.token
+    grant = next((one for one in await controllers.tokens(deadline_s=deadline_s) if one.name == name), None)
+    is_own = grant is not None and own is not None and grant.verifier == own.verifier
+    # A revoked token can no longer search for the peers. Any other revocation does not wait for that search.
+    rows = await _serving_peers(cluster) if is_own else None
+    if grant is not None:
+        try:
+            await controllers.withdraw(name, deadline_s=deadline_s)
+        except (Refused, Unavailable) as error:
+            if is_own and was_turned_away(error):
+                pass  # the revocation has closed the connection before its reply
+            elif isinstance(error, Unavailable) or grant in await controllers.tokens(deadline_s=deadline_s):
+                raise
+    if not is_own:
+        rows = await _serving_peers(cluster)
+    if rows is None:
+        return grant is not None, "peers that could not be found (see `shardkv status`)"
+    # A refusal confirms something only if the same peer has accepted the token before.
+    asked = running_peer_rows(rows) if is_own else [row for row in rows if row["address"]]
+    waiting = {row["name"]: row["address"] for row in asked}
+    unasked = {row["name"] for row in rows} - waiting.keys()
+    with trio.move_on_after(deadline_s), suppress(KvError, Denied):
+        if is_own:
+            await _wait_until_denied(cluster.rpc, waiting)
+        else:
+            await _wait_for_current_list(cluster.rpc, controllers, waiting)
+    late = sorted({*waiting, *unasked})
+    return grant is not None, join_words(late) if late else ""
+
+
+async def _serving_peers(cluster: RunningCluster) -> list[PeerRow] | None:
+    with suppress(KvError, Denied):
+        return await cluster.serving_peers()
+    return None
