@@ -22,6 +22,7 @@ from shardkv.errors import Unavailable
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.tokens import TOKEN_POLL_INTERVAL_S
 from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.base import Denied
 from shardkv.raftlog.storage import LOG_TABLES, read_applied, write_compaction
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -333,7 +334,10 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
         await trio.to_thread.run_sync(partial(imported, folder, *["after"] * 3))
         async with ended(tmp_path / folder) as new:
             await new.up(Layout())
-            await assert_all_peers_know_the_token(new, token)
+            async with open_rpc_client(new.manifest.cluster, Token.parse(token)) as rpc:
+                with pytest.raises(Denied):  # no peer answers it
+                    await peer_statuses(rpc, new.addresses(), 30)
+            assert not await do("token", "list", "--dir", new.folder)
             async with shardkv.connect(new.folder) as kv:
                 assert await kv.get("a") == (b"v", 1)
                 versions = [await kv.put(key, b"w") for key in "abcd"]

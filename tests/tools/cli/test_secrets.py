@@ -134,12 +134,12 @@ def test_no_view_of_a_controller_shows_a_verifier(stopped):
 
 @pytest.mark.slow
 @pytest.mark.process
-def test_an_import_names_the_tokens_that_work_again(stopped, tmp_path):
+def test_an_import_says_which_tokens_work(stopped, tmp_path):
     assert run_command("inspect", "export", stopped.folder / "server-0-0", tmp_path / "file").exit_code == 0
     new = run_command("inspect", "import", tmp_path / "file", tmp_path / "new/server-0-0", "--json")
     assert json.loads(new.stdout)["records"] and "TLS of the new cluster is off" in new.stderr
     moved = run_command("inspect", "import", tmp_path / "file", tmp_path / "moved", "--same-cluster")
-    assert all("removed since: leaver (admin). " in done.stderr for done in (new, moved))
+    assert "old tokens left out: 1" in new.stderr and "removed since: leaver (admin). " in moved.stderr
 
 
 @pytest.mark.parametrize(

@@ -218,7 +218,10 @@ def describe_access(directory: Path, same_cluster: bool) -> Row:
     if same_cluster:
         text = restored_tokens_text(kept)
         return {"lines": [f"{text} (unless other controllers have a newer log)"] if text else []}
-    return {"lines": token_and_tls_notice_lines(directory.parent, need_manifest(directory.parent), kept)}
+    manifest = need_manifest(directory.parent)
+    if manifest.origin.kind == "import":  # the first `up` revokes them
+        return {"lines": token_and_tls_notice_lines(directory.parent, manifest, left_out=len(kept or ()))}
+    return {"lines": token_and_tls_notice_lines(directory.parent, manifest, kept)}
 
 
 def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
