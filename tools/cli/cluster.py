@@ -423,6 +423,15 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
 
     given = () if address is None else checked_addresses("--address", address)
 
+    def refuse_another_size(cluster: Any) -> None:
+        there = cluster.manifest.groups.get(gid)
+        if _is_option_given("replicas") and there is not None and len(there.addresses) != replicas:
+            fail(
+                f"--replicas {replicas}: group {gid} exists already, and has {len(there.addresses)}. Leave the option "
+                "out, and change its size with `shardkv peer add` or `shardkv peer remove`",
+                EXIT_USAGE,
+            )
+
     async def work(cluster: Any) -> bool:
         if not cluster.manifest.local:
             if _is_option_given("replicas"):
@@ -430,9 +439,9 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
             return await add_remote_group(cluster, gid, given)
         if given:
             fail("--address: `shardkv up` runs this cluster, and chooses the ports itself", EXIT_USAGE)
+        refuse_another_size(cluster)
         await cluster.add_group(gid, replicas)
-        if _is_option_given("replicas") and (size := len(cluster.addresses(gid))) != replicas:
-            warn(f"--replicas {replicas} is ignored: group {gid} exists already, and has {size}")
+        refuse_another_size(cluster)  # another command may have created the group meanwhile
         return True
 
     joined = _run_on_cluster(folder, work)

@@ -266,8 +266,9 @@ def test_a_removal_stops_no_peers_for_which_a_join_is_on_its_way(monkeypatch):
     assert 2 in owners() and running(2)
 
 
-def test_a_second_add_says_that_the_group_has_another_size():
-    assert "--replicas 3 is ignored" in call("group", "add", "1", "--replicas", "3").stderr
+def test_an_add_refuses_another_size_for_a_group_that_exists():
+    done = call("group", "add", "1", "--replicas", "3")
+    assert done.exit_code == 2 and "--replicas 3: group 1 exists already" in done.stderr
 
 
 def test_up_advises_no_replacement_without_a_majority():

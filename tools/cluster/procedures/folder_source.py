@@ -19,11 +19,12 @@ from functools import cached_property
 from pathlib import Path
 from random import SystemRandom
 
+from shardkv.client.api import Client, make_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import ShardConfig
 from shardkv.ctrler.rebuild import fetch_shard_listing
 from shardkv.embedded import is_store, open_folder
-from shardkv.errors import Refused
+from shardkv.errors import KvError, Refused
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import Page, checked_page, read_page
 from shardkv.machine.shards import State, shard_key_prefix
@@ -44,7 +45,6 @@ from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.cluster.old_keys import KeySource, in_process_controller, wait_for_served_level
 from shardkv.tools.cluster.remote.peer_calls import controller_client
-from shardkv.tools.common.failure import warn
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import ShardSummary
 
@@ -108,16 +108,15 @@ class EmbeddedStoreKeySource(KeySource):
             return
         routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=None)
         if (config_now := routing.current if routing.current.num else routing.next) is not None:
-            await self._check_after_join(targets, config_now)
+            await self._check_after_join(targets, config_now, make_client(rpc, manifest.controllers, SystemRandom()))
 
-    async def _check_after_join(self, targets: Mapping[int, GroupCaller], config: ShardConfig) -> None:
+    async def _check_after_join(self, targets: Mapping[int, GroupCaller], config: ShardConfig, client: Client) -> None:
         """Check for lost keys after somebody else has joined a group during the copy.
 
         Such a join creates the missing shards empty, with the copy's configuration number, so the `ShardInstaller`
         takes them for finished. Raise `ClusterError` if a shard that should have keys is certainly not the copy.
-        Otherwise warn, because after enough writes a created shard looks like a copied one.
+        After enough writes a created shard looks like a copied one, so also raise it unless `client` finds every key.
         """
-        text = "a group has joined during the copy"
         held = {
             gid: (await fetch_shard_listing(targets[gid], SHARD_PROGRESS_TIMEOUT_S)).shards
             for gid in targets.keys() & config.shards
@@ -128,22 +127,32 @@ class EmbeddedStoreKeySource(KeySource):
                 is_created = config.num == 1
             else:  # the copy has the folder's count of changes, and that never falls
                 is_created = record.state == State.SERVING and record.changes < self._record.changes
-            lacking += is_created and self._has_keys(shard)
-        if lacking:
-            raise ClusterError(
-                f"{text}, and {lacking} of {self.shards} shards lack their keys. The folder still has all: copy it "
-                f"into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
-            )
-        warn(f"{text}, so keys may be missing. Compare them with the folder")
+            lacking += is_created and any(self._live_versions(shard))
+        if not lacking and await self._finds_all_keys(client):
+            return
+        loss = f"{lacking} of {self.shards} shards lack their keys" if lacking else "keys may be missing"
+        raise ClusterError(
+            f"a group has joined during the copy, and {loss}. The folder still has all: copy it "
+            f"into a new --dir. To keep this cluster as it is, remove `source` from {MANIFEST_FILE}"
+        )
 
-    def _has_keys(self, shard: int) -> bool:
-        """Return whether `shard` has at least one key that has not expired."""
-        now_ms, after = self.summary(shard).time_ms, b""
+    async def _finds_all_keys(self, client: Client) -> bool:
+        """Return whether the cluster has each key that has not expired, in the store's version or a later one."""
+        for shard in range(self.shards):
+            for versions in filter(None, self._live_versions(shard)):
+                for key, found in (await client.get_many(versions)).items():
+                    if isinstance(found, KvError) or found.version < versions[key]:
+                        return False
+        return True
+
+    def _live_versions(self, shard: int) -> Iterator[dict[bytes, int]]:
+        """Yield the versions of the keys of `shard` that have not expired, a page at a time."""
+        after = b""
         while entries := self.page(shard, after, MAX_PAGE_BYTES).entries:
-            rows, _, after = checked_page(entries, after, shard, self.shards)
-            if any(not 0 < decode_row(b"", key, row).expires_ms <= now_ms for key, row in zip(*rows, strict=True)):
-                return True
-        return False
+            columns, _, after = checked_page(entries, after, shard, self.shards)
+            now_ms = self.summary(shard).time_ms
+            rows = {key: decode_row(b"", key, row) for key, row in zip(*columns, strict=True)}
+            yield {key: row.version for key, row in rows.items() if not 0 < row.expires_ms <= now_ms}
 
     def summary(self, shard: int) -> ShardSummary:
         """Return the totals of `shard`, with the store's change counter, time and version floor. See
