@@ -153,7 +153,7 @@ def _variables(run: Runner) -> None:
     shown = " ".join([Manual().text, *help_texts().values()])
     run.lines += [f"variable {name}" for name in re.findall(r"\bSHARDKV_[A-Z_]+", shown)]
     run("token list --json")
-    run("token remove reader --json")
+    run("token remove reader --deadline 60 --json")
 
 
 def _control(run: Runner) -> None:
@@ -208,6 +208,10 @@ def _peers(run: Runner) -> None:
         run(f"peer {verb} server-3-2 --json")
     run("status --json", "a peer is dead")
     run("peer replace server-3-2 --json")
+    run("peer pause server-1-0")
+    run("token remove writer --deadline 3", "a peer has not confirmed")
+    run("peer resume server-1-0")
+    run("token remove writer --deadline 60", "no such token")
     run("peer kill none-such", "no such peer")
     run("peer add server-3-3 --json")
     run("peer remove server-3-3 --json")

@@ -18,6 +18,7 @@ from shardkv.tools.cli.common import (
     interrupt_on_sigterm,
     json_option,
     location_options,
+    open_status_line,
     print_json,
     print_progress,
     refuse_copied_folder,
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
 PROGRESS_REFRESH_S = 0.2
 MAX_CLOCK_BEHIND_BACKUP_MS = 60_000
 """How far this machine's clock may be behind the time of the backup before a restore warns about it."""
-CLEAR_TERMINAL_LINE = "\r\x1b[K"
 CLUSTER_SIZE_OPTIONS = ("ctrl_peers", "groups", "replicas", "shards")
 DEFAULT_CLUSTER_SIZES = (3, 2, 3, 12)
 
@@ -64,27 +64,17 @@ def open_progress_line() -> Iterator[ByteProgressCallback]:
     """Yield a callback `(step, bytes)` that shows the current step and its total bytes in one line on standard error,
     if that is a terminal. The line is erased at the end."""
     done: dict[str, int] = {}
-    shown_at, shows = 0.0, sys.stderr.isatty()
+    shown_at = 0.0
 
     def progress(step: str, size: int) -> None:
         nonlocal shown_at
         done[step] = done.get(step, 0) + size
-        if shows and time.monotonic() >= shown_at + PROGRESS_REFRESH_S:
+        if time.monotonic() >= shown_at + PROGRESS_REFRESH_S:
             shown_at = time.monotonic()
-            click.echo(f"{CLEAR_TERMINAL_LINE}  {step}: {done[step] / 1e6:,.0f} MB", err=True, nl=False, color=True)
+            show(f"  {step}: {done[step] / 1e6:,.0f} MB")
 
-    try:
+    with open_status_line() as show:
         yield progress
-    finally:
-        if shown_at:
-            click.echo(CLEAR_TERMINAL_LINE, err=True, nl=False, color=True)
-
-
-def _print_step(line: str) -> None:
-    """Print `line` like `print_progress`, but first erase the line that `open_progress_line` is showing."""
-    if sys.stderr.isatty():
-        click.echo(CLEAR_TERMINAL_LINE, err=True, nl=False, color=True)
-    print_progress(line)
 
 
 def _given_options(*options: str) -> list[str]:
@@ -386,7 +376,7 @@ def _restore_into_cluster(
 
     sizes_by_option = {name: options[name] for name in CLUSTER_SIZE_OPTIONS[:3] if options[name] is not None}
     Layout(**sizes_by_option)  # wrong numbers are refused before the file is read
-    cluster, manifest, deadline_s = LocalCluster(folder, _print_step), read_manifest(folder), options["deadline"]
+    cluster, manifest, deadline_s = LocalCluster(folder, print_progress), read_manifest(folder), options["deadline"]
     if manifest is not None:
         _check_restore_target_cluster(folder, manifest, options)
         refuse_copied_folder(folder)

@@ -17,6 +17,7 @@ from shardkv.tools.cli.common import (
     FullHelpGroup,
     client_options,
     one_line_errors,
+    open_status_line,
     print_json,
     resolve_addresses_and_token,
     run_async_or_fail,
@@ -228,19 +229,12 @@ def _run_change(
 async def _show_progress(client: ControllerClient) -> None:
     """Until cancelled, warn about each group that the running change is waiting for, since its peers may not have been
     started. On a terminal, also draw a progress bar."""
-    from shutil import get_terminal_size
-
     import trio
 
     from shardkv.errors import KvError
-    from shardkv.tools.cli.backup import CLEAR_TERMINAL_LINE
-
-    def draw(line: str) -> None:
-        if sys.stderr.isatty():
-            click.echo(CLEAR_TERMINAL_LINE + line[: get_terminal_size().columns - 1], err=True, nl=False, color=True)
 
     named: set[int] = set()
-    try:
+    with open_status_line() as draw:
         while True:
             await trio.sleep(PROGRESS_REFRESH_S if sys.stderr.isatty() else SLOW_GROUP_WARNING_S)
             with suppress(KvError):  # if the controllers are silent, the change itself says so
@@ -256,8 +250,6 @@ async def _show_progress(client: ControllerClient) -> None:
                     warn(f"the change waits for group {gid}: are all its peers running?")
                 named |= silent
                 draw(progress_bar(found))
-    finally:
-        draw("")
 
 
 @ctrl.command()

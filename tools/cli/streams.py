@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 _CONTROL_CHAR_PATTERN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _LONG_HEX_RUN_PATTERN = re.compile("[0-9a-fA-F]{12,}")
 _SAFE_ASCII_BYTES = bytes(code for code in range(128) if not _CONTROL_CHAR_PATTERN.match(chr(code)))
-_CLEAR_LINE_SEQUENCE = "\r\x1b[K"
 
 
 class OutputLost(OSError):
@@ -87,8 +86,7 @@ class _SanitizingWriter(io.TextIOWrapper):
             text = _LONG_HEX_RUN_PATTERN.sub(
                 lambda found: REDACTED_TOKEN if found[0].lower() in self.secrets else found[0], text
             )
-        own = _CLEAR_LINE_SEQUENCE if text.startswith(_CLEAR_LINE_SEQUENCE) else ""
-        super().write(own + escape_control_chars(text[len(own) :]))
+        super().write(escape_control_chars(text))
         return given
 
 

@@ -192,7 +192,7 @@ async def test_a_shard_counts_as_copied_only_at_its_owner(tmp_path, monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["put", "delete", "move", "put before the copy", "expiry before the copy"])
-async def test_a_join_only_warns_if_no_shard_is_known_to_lack_the_copy(tmp_path, monkeypatch, capsys, event):
+async def test_a_join_fails_the_copy_unless_the_cluster_has_every_key(tmp_path, monkeypatch, event):
     async with shardkv.open(tmp_path / "notes") as kv:
         await kv.put("old", b"1", ttl=0.5 if event.startswith("expiry") else None)
     await trio.sleep(0.5)
@@ -219,8 +219,13 @@ async def test_a_join_only_warns_if_no_shard_is_known_to_lack_the_copy(tmp_path,
     monkeypatch.setattr(ShardInstaller, "install_all", with_a_join)
     try:
         with open_embedded_key_source(tmp_path / "notes", 1) as source:
-            await cluster.up(Layout(ctrl_peers=1, groups=2, replicas=1, shards=1, source=source))
-        assert "keys may be missing" in capsys.readouterr().err and cluster.manifest.published
+            layout = Layout(ctrl_peers=1, groups=2, replicas=1, shards=1, source=source)
+            if event in ("delete", "put before the copy"):
+                with pytest.raises(ClusterError, match="keys may be missing"):
+                    await cluster.up(layout)
+            else:
+                await cluster.up(layout)
+                assert cluster.manifest.published
     finally:
         await cluster.kill_all()
 

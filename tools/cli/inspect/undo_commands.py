@@ -25,6 +25,7 @@ from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.common.json_rows import json_row, text_or_base64_field
+from shardkv.tools.common.output_file import sync_name
 from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE, RunName, key_argument
@@ -153,7 +154,7 @@ def _undo_command_with_related_runs(
 
 
 def _save_old_values(found: UndoPlan, file: Path) -> None:
-    """Write the old rows that the plan `found` restores to `file`, atomically and readable only by the user.
+    """Write the old rows that the plan `found` restores to `file`: atomically, durably, and readable only by the user.
 
     Raises `Failure` if the file cannot be written, or if an incomplete or empty undo would replace a file that is not
     empty.
@@ -176,6 +177,7 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
                 stream.flush()
                 sync_descriptor(descriptor)  # soon it may be the only copy of these values
             Path(part).replace(file)
+            sync_name(file)
         finally:
             Path(part).unlink(missing_ok=True)
     except OSError as error:

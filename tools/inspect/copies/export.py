@@ -48,6 +48,7 @@ from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, STAMP_KEY, 
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, file_has_magic, too_new_error
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.tools.common.output_file import publish_new_file
 from shardkv.tools.inspect.copies.import_consistency import compare_imported_peers
 from shardkv.tools.inspect.disk.peer_directory import (
     NothingToRead,
@@ -341,8 +342,7 @@ def export_peer(directory: Path, file: Path) -> Row:
                 totals = writer.end()
             stream.flush()
             sync_descriptor(stream.fileno())
-        os.link(temporary, file)  # a rename would replace a file
-        sync_directory(file.parent)
+        publish_new_file(temporary, file)
     except OSError as error:
         raise CannotOpen(f"{file} cannot be written: {error}") from error
     finally:

@@ -22,6 +22,7 @@ from shardkv.config import shard_of
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect import undo_commands
 from shardkv.tools.cli.main import cli
+from shardkv.tools.common import output_file
 from shardkv.tools.common.json_rows import UndoCondition, parse_row
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.loading.writer import Writer
@@ -228,6 +229,13 @@ def test_no_run_is_named_as_the_source_across_writes_that_are_gone(tmp_path) -> 
     shutil.rmtree(folder / "server-2-0/past")
     assert names(folder) == [first, delete] and undone(folder, delete).values == {key: b"second"}
     assert first not in undo_output(folder, delete)
+
+
+def test_the_folder_is_synced_when_the_file_has_its_name(accident, monkeypatch) -> None:
+    synced = []
+    monkeypatch.setattr(output_file, "sync_directory", lambda folder: synced.append((folder, FILE.exists())))
+    undone(accident, names(accident)[-2])
+    assert synced == [(FILE.parent, True)]
 
 
 def test_an_empty_undo_replaces_no_earlier_file(accident) -> None:
