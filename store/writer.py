@@ -42,6 +42,9 @@ class _NoSpace(Exception):
 class CommitStalled(StoreError):
     """A commit did not return in time: the disk hangs."""
 
+    WORDS = "a commit has not returned for"
+    """The beginning of the error's text, which the testing tools look for in the last output of a peer."""
+
 
 class StallDetector:
     """The detector of a job that takes too long.
@@ -61,7 +64,7 @@ class StallDetector:
         self._waited_s = self._waited_s + self._poll_s if job is not None and job == self._job else 0.0
         self._job = job
         if self._waited_s >= self._limit_s:
-            raise CommitStalled(f"a commit has not returned for {self._waited_s:g} s: the disk hangs")
+            raise CommitStalled(f"{CommitStalled.WORDS} {self._waited_s:g} s: the disk hangs")
 
 
 T = TypeVar("T")

@@ -16,7 +16,6 @@ import trio
 from shardkv.errors import Refused
 from shardkv.places import RUN_FOLDER, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
 from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import Place, PowerLossDisk, SmallDisk
@@ -24,7 +23,7 @@ from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.cluster.files.settings import Manifest, set_token_env_for_new_clusters
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.peer_failures import peer_damage
+from shardkv.tools.cluster.peer_failures import has_given_up_a_slow_disk, peer_damage
 from shardkv.tools.cluster.processes import child_environment
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.inspect.cluster import reader_client
@@ -216,7 +215,7 @@ async def open_cluster(
 def _new_system_under_test(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
     def is_finding(member: Member, expected: bool) -> bool:
         code = member.process.exit_code()
-        if code == STORAGE_ERROR_EXIT_CODE and StorageStalled.WORDS in member.process.last_words():
+        if code == STORAGE_ERROR_EXIT_CODE and has_given_up_a_slow_disk(member.process.last_words()):
             arena.measured("peers ended since a disk hung", 1)  # correct, even if the machine was merely slow
             return False
         # An internal error is a bug even in a peer that a fault was allowed to kill.

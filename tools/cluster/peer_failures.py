@@ -3,11 +3,19 @@
 import time
 
 from shardkv.failures import REQUEST_BUG_LOG_PREFIX
+from shardkv.raftlog.node import StorageStalled
+from shardkv.store.writer import CommitStalled
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import last_error
 
 TRACEBACK_WRITE_WAIT_S = 2.0
 """How long a peer that is dying of an exception may take to write its traceback."""
+
+
+def has_given_up_a_slow_disk(last_words: str) -> bool:
+    """Return whether a peer has exited because a write took too long, which a busy machine can cause. Either of two
+    timers can notice that first."""
+    return any(error.WORDS in last_words for error in (StorageStalled, CommitStalled))  # tidy: a log has only the text
 
 
 def peer_deaths(cluster: LocalCluster) -> list[str]:

@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import warnings
+from contextlib import suppress
 from functools import wraps
 from unittest import mock
 
@@ -15,7 +16,8 @@ import trio
 
 from shardkv import Client
 from shardkv.raftlog.node import StorageStalled
-from shardkv.testing import start_cluster
+from shardkv.store.writer import CommitStalled
+from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
 from shardkv.tools.testkit.harness.fault_log import FaultLog
@@ -152,11 +154,16 @@ def test_the_disks_and_the_exits_of_shardkv_cluster_are_judged_too(tmp_path):
     ("why", "call", "fails", "remarks"),
     [
         ("log/ is damaged", "", True, False),
-        ("log/ is damaged", "damage", False, False),
+        ("log/ is damaged", "damage", True, False),
+        ("log/ is damaged", "disk_error", True, False),
+        ("its checksum is 1, but its contents give 2", "damage", False, False),
+        ("its checksum is 1, but its contents give 2", "disk_error", True, False),
         ("log/ is damaged", "expect_fault", False, False),
         ("log/ is damaged", "slow_disk", True, False),
         (StorageStalled.WORDS, "slow_disk", False, False),
         (StorageStalled.WORDS, "", False, True),
+        (CommitStalled.WORDS, "slow_disk", False, False),
+        (CommitStalled.WORDS, "", False, True),
     ],
 )
 def test_an_exit_with_an_error_fails_unless_a_call_or_a_slow_machine_explains_it(why, call, fails, remarks):
@@ -164,6 +171,22 @@ def test_an_exit_with_an_error_fails_unless_a_call_or_a_slow_machine_explains_it
     faults.add(call, "", "server-1-0")
     judge_peer_exits(faults, [PeerExit(0, "server-1-0", why, is_error=True)])
     assert (bool(faults.missed), bool(faults.remarks)) == (fails, remarks)
+
+
+@pytest.mark.slow
+async def test_the_exits_that_damage_causes_fail_no_test(shardkv_both):
+    async with shardkv_both(**ONE) as cluster:
+        for gid, peer in enumerate(cluster.addresses()):
+            await cluster.snapshot(gid)
+            await cluster.kill(peer)
+            await cluster.damage(peer, part="state")
+            for _ in range(2):
+                with suppress(ClusterError):  # a controller's configuration is read only after the start
+                    await cluster.start(peer)
+                with trio.fail_after(60):
+                    while cluster._state(peer) != "down":
+                        await trio.sleep(0.05)
+    assert not cluster._faults.remarks
 
 
 def test_a_simple_simulated_peer_that_dies_of_a_bug_fails_its_test(shardkv_sim):

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from shardkv.tools.cluster.cut_file import DISK_ERROR_EVENT
 from shardkv.tools.cluster.peer_failures import TRACEBACK_WRITE_WAIT_S
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _parse_event, last_error
 from shardkv.tools.inspect.cluster.event_log import TRACEBACK_HEADER
@@ -16,7 +17,8 @@ class PeerExit(NamedTuple):
     """One exit of a peer: when it happened and why.
 
     `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test
-    had set. `is_error` is true if it ended with an error message.
+    had set. `is_error` is true if it ended with an error message. `has_met_disk_error` is true if the test's
+    `disk_error` has made a commit of that process fail.
     """
 
     time_ms: int
@@ -25,6 +27,7 @@ class PeerExit(NamedTuple):
     traceback: str = ""
     is_planned: bool = False
     is_error: bool = False
+    has_met_disk_error: bool = False
 
 
 class _ProcessLog(NamedTuple):
@@ -75,7 +78,8 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
             yield PeerExit(time_ms, process.name, f"it ended with {why}", "" if is_signal else text)
         elif "error" in last:
             why = str(last["error"].get("text")).removeprefix(f"{process.name}: ")
-            yield PeerExit(time_ms, process.name, f"it ended with an error: {why}", is_error=True)
+            why = f"it ended with an error: {why}"
+            yield PeerExit(time_ms, process.name, why, is_error=True, has_met_disk_error=DISK_ERROR_EVENT in last)
         elif not ordered_end:
             why = "a command or a signal stopped it" if "stopped" in last else "something killed it after this event"
             yield PeerExit(time_ms, process.name, why)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from shardkv.raftlog.node import StorageStalled
+from shardkv.tools.cluster.peer_failures import has_given_up_a_slow_disk
 from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.tools.inspect.cluster.scenario_record import (
     EXIT_AT_CRASH_POINT,
@@ -36,6 +36,8 @@ _FAULTS_ENDED_BY_CALL = {
 }
 """The lasting faults that each call ends, as far as they concern its peer or group."""
 _EXIT_ERROR_PREFIX, _BUG_EXIT_PREFIX = "it ended with ", "dies of a bug: "
+_BAD_CHECKSUM_WORDS = "its checksum is"
+"""What the error of a peer says about a record in which `damage` has flipped a bit."""
 
 
 def add_calls_and_exits_to_record(
@@ -86,11 +88,15 @@ def judge_peer_exits(faults: FaultLog, exits: Sequence[PeerExit]) -> None:
         if end.is_planned or faults.has_call(end.peer, "expect_fault"):
             continue
         text = f"{end.peer} went down without a call of the cluster: {end.why}"
-        is_stalled = StorageStalled.WORDS in end.why  # tidy: the log has only the text; a busy machine can cause this
+        is_stalled = has_given_up_a_slow_disk(end.why)
+        has_met_damage = _BAD_CHECKSUM_WORDS in end.why  # tidy: the log has only the text
         if end.traceback:
             faults.missed.append(format_bug_exit(end.peer, end.traceback))
-        elif faults.has_call(end.peer, "disk_error", "damage") or (
-            is_stalled and faults.has_call(end.peer, "slow_disk")
+        # A call explains only the error that it causes, and no other that the same peer meets later.
+        elif (
+            end.has_met_disk_error
+            or (has_met_damage and faults.has_call(end.peer, "damage"))
+            or (is_stalled and faults.has_call(end.peer, "slow_disk"))
         ):
             continue
         elif end.is_error and not is_stalled:

@@ -15,6 +15,7 @@ import trio
 from shardkv.errors import flatten_exception_group
 from shardkv.places import parse_peer_name
 from shardkv.store.errors import StoreError
+from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_KILLED, DOWN_REASON_POWER_CUT, DOWN_REASON_STOPPED
@@ -86,9 +87,8 @@ class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[
         seen.update(died)
         bugs = (error for error in died if not isinstance(error, StoreError | OSError))
         text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
-        self._peer_exits.append(
-            PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died, is_error=bool(died))
-        )
+        end = PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died, is_error=bool(died))
+        self._peer_exits.append(end._replace(has_met_disk_error=self._disk_faults.get(name, DiskFaults()).fails))
 
     def _record_fatal_bug(self, test: trio.lowlevel.Task, host: str, error: Exception) -> None:
         if self._fatal_bug is None and parse_peer_name(host):
