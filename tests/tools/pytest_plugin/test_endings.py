@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 import warnings
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import wraps
 from unittest import mock
 
@@ -18,6 +18,8 @@ from shardkv import Client
 from shardkv.raftlog.node import StorageStalled
 from shardkv.store.writer import CommitStalled
 from shardkv.testing import ClusterError, start_cluster
+from shardkv.tools.inspect.checks.findings import Finding
+from shardkv.tools.testkit.harness import disk_verdict
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
 from shardkv.tools.testkit.harness.fault_log import FaultLog
@@ -203,6 +205,23 @@ def test_disks_that_cannot_be_judged_are_a_finding():
         raise OSError("full")
 
     assert unexpected_disk_findings(no_space, []) == ["the disks could not be judged: OSError('full')"]
+
+
+@pytest.mark.parametrize(
+    ("severity", "kind", "place", "said"),
+    [
+        ("fault", "foreign", "all together", "the disks have a fault (foreign)"),
+        ("fault", "unfinished", "all together", ""),
+        ("unchecked", "unreadable", "logs/server-2-0.log", "the disks could not be judged (unreadable)"),
+        ("unchecked", "unreadable", "logs/server-1-0.log", ""),
+        ("unchecked", "not-compared", "group 2", ""),
+    ],
+)
+def test_a_finding_without_suspects_is_judged_by_its_kind_and_place(monkeypatch, severity, kind, place, said):
+    faults = FaultLog()
+    faults.add("expect_fault", "", "server-1-0")
+    monkeypatch.setattr(disk_verdict, "judge", lambda _: mock.Mock(findings=[Finding(severity, kind, place, "")]))
+    assert "".join(unexpected_disk_findings(nullcontext, faults.steps)).partition(":")[0] == said
 
 
 OTHER_FIXTURES = """
