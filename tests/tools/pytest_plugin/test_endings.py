@@ -16,6 +16,8 @@ import trio
 
 from shardkv import Client
 from shardkv.raftlog.node import StorageStalled
+from shardkv.raftlog.storage import read_applied, write_applied
+from shardkv.store.memory_engine import MemoryEngine
 from shardkv.store.writer import CommitStalled
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.inspect.checks.findings import Finding
@@ -197,6 +199,24 @@ def test_a_simple_simulated_peer_that_dies_of_a_bug_fails_its_test(shardkv_sim):
 
     with pytest.raises(AssertionError, match="server-1-0 died of a bug"):
         shardkv_sim(body)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("is_declared", [False, True])
+@pytest.mark.parametrize("fixture", ["shardkv_sim", "world"])
+def test_diverged_states_fail_a_test_with_the_other_simulations_too(request, fixture, is_declared):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE | {"replicas": 2})
+        await cluster.settle()
+        await cluster.crash_group(1)
+        if is_declared:
+            cluster.expect_fault("server-1-0")
+        with MemoryEngine(cluster._world._disks["server-1-0", "state"]).write() as txn:
+            write_applied(txn, *read_applied(txn)[:2], b"another hash")
+
+    run = request.getfixturevalue(fixture)
+    with nullcontext() if is_declared else pytest.raises(AssertionError, match="server-1-0 and server-1-1 have differ"):
+        run(body) if fixture == "shardkv_sim" else run.run(body, run)
 
 
 def test_disks_that_cannot_be_judged_are_a_finding():
