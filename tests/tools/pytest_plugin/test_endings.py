@@ -19,7 +19,7 @@ from shardkv.raftlog.node import StorageStalled
 from shardkv.raftlog.storage import read_applied, write_applied
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.store.writer import CommitStalled
-from shardkv.testing import ClusterError, start_cluster
+from shardkv.testing import ClusterError, inject_faults, start_cluster
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.testkit.harness import disk_verdict
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
@@ -217,6 +217,19 @@ def test_diverged_states_fail_a_test_with_the_other_simulations_too(request, fix
     run = request.getfixturevalue(fixture)
     with nullcontext() if is_declared else pytest.raises(AssertionError, match="server-1-0 and server-1-1 have differ"):
         run(body) if fixture == "shardkv_sim" else run.run(body, run)
+
+
+@pytest.mark.medium
+def test_random_faults_of_a_cluster_that_cannot_strike_fail_the_test(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE)
+        with pytest.raises(ValueError, match="disk-lost needs a group of 3"):
+            await inject_faults(cluster, 10, kinds=["crash", "disk-lost"])
+        with trio.move_on_after(0):
+            await inject_faults(cluster, 10)
+
+    with pytest.raises(AssertionError, match="No fault was tested"):
+        shardkv_sim(body)
 
 
 def test_disks_that_cannot_be_judged_are_a_finding():

@@ -34,6 +34,7 @@ from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.seeds import Trace as Trace
 from shardkv.tools.testkit.world.base.seeds import sub_rng as sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import run_virtual
+from shardkv.tools.testkit.world.faults import FaultPeriod, why_no_fault_was_tested
 
 T = TypeVar("T")
 
@@ -97,6 +98,7 @@ class SimWorld:
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""
         self._faults = FaultLog()
+        self._fault_periods: list[FaultPeriod] = []
         self._changed_copies: Callable[[str], list[str]] = lambda name: []
         """A function that returns a sentence for each copy of the named peer's disk that the test has changed, once per
         copy. Starting that peer is then a mistake, because the change does not reach its simulated disk."""
@@ -211,7 +213,7 @@ class SimWorld:
     def _check_faults(self) -> None:
         """Raise `AssertionError`, at the end of a test, for its misused faults and those that had no effect."""
         __tracebackhide__ = True
-        self._faults.check(self.net._without_effect())
+        self._faults.check([*self.net._without_effect(), *filter(None, [why_no_fault_was_tested(self._fault_periods)])])
 
     def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
         """Return the `kind` database of host `name`, and whether this call has created it. A disk outlives its host."""

@@ -86,7 +86,7 @@ class WorldAdapter(SimWorld):
             NetworkAdapter(tcp_world, tcp_world.rng("cluster")),
             DiskConditions(),
         )
-        self._tcp_world = tcp_world
+        self._tcp_world, self._fault_periods = tcp_world, tcp_world._fault_periods
         self._watch, self._audit = InvariantMonitor(), AuditResults()
         self.now = tcp_world.now
 
