@@ -9,6 +9,7 @@ from shardkv.ctrler.cleanup import Cleaner
 from shardkv.ctrler.move_calls import MoveCalls
 from shardkv.ctrler.records import Records
 from shardkv.testing import start_cluster
+from shardkv.tools.testkit.harness.change_check import ConfigChangeCheck
 
 SMALL = {"ctrl_peers": 1, "replicas": 1, "shards": 2}
 pytestmark = pytest.mark.medium
@@ -105,6 +106,23 @@ def test_an_older_copy_is_a_remark(shardkv_sim, monkeypatch):
         assert "frozen at group 1" in cluster._faults.remarks[0]
 
     monkeypatch.setattr(Cleaner, "_tasks_for_change", no_tasks)
+    shardkv_sim(body)
+
+
+def test_an_older_copy_fails_if_a_second_group_serves_it(shardkv_sim, monkeypatch):
+    async def as_if_not_frozen(check, gid, shard_states=ConfigChangeCheck._shard_states):
+        found = await shard_states(check, gid)
+        return [one._replace(state="serving") if one.state == "frozen" else one for one in found]
+
+    async def body(world):
+        cluster = await start_cluster(world, **SMALL)
+        await move_a_shard(cluster)
+        with pytest.raises(AssertionError, match="the shard is serving at group 1"):
+            async with cluster.workload():
+                pass
+
+    monkeypatch.setattr(Cleaner, "_tasks_for_change", no_tasks)
+    monkeypatch.setattr(ConfigChangeCheck, "_shard_states", as_if_not_frozen)
     shardkv_sim(body)
 
 

@@ -1,8 +1,8 @@
 """Check what the controllers' changes have left: each has its history and outcome, and each shard is only at its owner.
 
 **The rule**: a missing history entry or outcome is a failure. So is a misplaced shard, but only if a change during the
-workload has left it, and only after that change's cleanup. Anything else that looks wrong, or cannot be looked at, is a
-remark. No call goes to a peer that is down.
+workload has left it, and only after that change's cleanup, or if a second member serves it. Anything else that looks
+wrong, or cannot be looked at, is a remark. No call goes to a peer that is down.
 """
 
 from __future__ import annotations
@@ -131,7 +131,9 @@ class ConfigChangeCheck:
                 stayed = all(gid in past.config.groups for past in history if past.config.num >= status.num)
                 # An unfinished copy is no key's home. That is harmless, except at the owner: nobody serves the shard.
                 is_harmless = status.state == "staging" and owner != gid
-                is_sure = status.num > self._first and stayed and not is_harmless
+                # Two members that serve one shard are wrong, however old the copy is.
+                is_second_home = status.state == "serving" and gid in config.groups
+                is_sure = is_second_home or (status.num > self._first and stayed and not is_harmless)
                 (found.violations if is_sure else found.remarks).append(
                     f"configuration {config.num} gives shard {status.shard} to group {owner}, and no cleanup is pending, "
                     f"but the shard is {status.state} at group {gid} (keys: {status.rows})"
