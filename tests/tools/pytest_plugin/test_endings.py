@@ -232,6 +232,16 @@ def test_random_faults_of_a_cluster_that_cannot_strike_fail_the_test(shardkv_sim
         shardkv_sim(body)
 
 
+@pytest.mark.medium
+def test_a_stored_call_of_a_cluster_that_is_never_awaited_fails_with_any_fixture(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE)
+        _kills = [cluster.kill(peer) for peer in cluster.addresses()]
+
+    with pytest.raises(AssertionError, match=r"kill\(\) had no effect: it needs `await`"):
+        shardkv_sim(body)
+
+
 def test_disks_that_cannot_be_judged_are_a_finding():
     def no_space():
         warnings.warn("nearly full", stacklevel=1)
