@@ -225,6 +225,8 @@ def test_random_faults_of_a_cluster_that_cannot_strike_fail_the_test(shardkv_sim
         cluster = await start_cluster(world, **ONE)
         with pytest.raises(ValueError, match="disk-lost needs a group of 3"):
             await inject_faults(cluster, 10, kinds=["crash", "disk-lost"])
+        with pytest.raises(ValueError, match="`kinds` is empty"):
+            await inject_faults(cluster, 10, kinds=[])
         with trio.move_on_after(0):
             await inject_faults(cluster, 10)
 
@@ -240,6 +242,18 @@ def test_a_stored_call_of_a_cluster_that_is_never_awaited_fails_with_any_fixture
 
     with pytest.raises(AssertionError, match=r"kill\(\) had no effect: it needs `await`"):
         shardkv_sim(body)
+
+
+@pytest.mark.medium
+def test_random_faults_do_not_end_the_tests_own_cut(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE | {"replicas": 3})
+        cluster.isolate("server-1-0")
+        own = set(world.net._blocked)
+        await inject_faults(cluster.group(1), 2, kinds=["partition", "snapshot"], every_s=0.05, lasts_s=0.05)
+        assert world.net._blocked == own
+
+    shardkv_sim(body)
 
 
 def test_disks_that_cannot_be_judged_are_a_finding():
