@@ -81,6 +81,20 @@ def test_it_finds_a_cleanup_that_deletes_a_shard_during_its_move(shardkv_sim, mo
         shardkv_sim(body)
 
 
+def test_it_fails_if_the_crash_in_a_change_never_comes(shardkv_sim, monkeypatch):
+    async def too_late(group, work, peer, point, occurrence, crash_during=ChurnedGroup.crash_during):
+        await crash_during(group, work, peer, point, occurrence + 1000)
+
+    async def body(world):
+        await (await start_cluster(world, ctrl_peers=1, replicas=1, shards=2)).churn(0)
+
+    episodes = churn._Churn._episodes
+    monkeypatch.setattr(churn._Churn, "_episodes", lambda run: [one for one in episodes(run) if "write 2" in one[0]])
+    monkeypatch.setattr(ChurnedGroup, "crash_during", too_late)
+    with pytest.raises(AssertionError, match='has not tested "a crash after write 2 of a change"'):
+        shardkv_sim(body)
+
+
 async def test_long_logs_are_compacted_by_size_and_a_peer_that_was_down_needs_no_snapshot(shardkv_both):
     async with shardkv_both(groups=1, replicas=1, shards=1) as cluster:
         group = ChurnedGroup(cluster, 0, Random(0))
