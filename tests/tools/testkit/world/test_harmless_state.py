@@ -74,6 +74,27 @@ def test_a_host_that_stays_down_fails_nothing(tmp_path) -> None:
         crash_after_an_order(tmp_path, starts=False)
 
 
+@pytest.mark.parametrize(
+    ("name", "read"),
+    [
+        ("cache.db", lambda host, outside: sqlite3.connect(Path(host.folder, "cache.db")).close()),
+        ("metrics", lambda host, outside: (outside / "metrics").read_text()),
+        ("metrics", lambda host, outside: os.close(os.open(outside / "metrics", os.O_RDONLY))),
+    ],
+)
+def test_a_host_that_stays_down_fails_the_test_that_reads_what_has_survived(tmp_path, name, read) -> None:
+    async def main(world, *harmless):
+        world.declare_harmless(*harmless)
+        await (host := world.host("shop")).run(order, tmp_path)
+        host.crash()
+        read(host, tmp_path)
+
+    with pytest.raises(NotSimulated, match=name):
+        run_world(main)
+    with pytest.warns(UserWarning):  # about the other one
+        run_world(lambda world: main(world, name))
+
+
 def test_a_sweep_finds_a_variable_to_which_each_run_adds_the_same() -> None:
     def save():
         ORDERS.add("tea")

@@ -151,6 +151,16 @@ def note_read(host: HostFiles, place: FileLocation) -> None:
         host.fidelity_warnings.read[path] = None
 
 
+def note_opened_by_test(host: HostFiles, path: Any) -> None:
+    """Record it if `host` is the test's own, and opens a file or database that has survived another's power cut."""
+    for other in host.disks.hosts.values() if host.disk is None else ():
+        seen = other.fidelity_warnings
+        if survivors := {*seen.surviving_files, *seen.surviving_databases}:
+            place = locate_file(host, path)
+            if place.folder in (None, other.disk) and place.path in survivors:
+                seen.opened_survivors.add(place.path)
+
+
 def _note_if_written_by_other_host(host: HostFiles, path: str) -> None:
     for other in host.disks.hosts.values():
         if other is not host and path in other.fidelity_warnings.written:
