@@ -100,6 +100,7 @@ class _Replay(NamedTuple):
 
     states: dict[LogId, Facts]
     gap: str = ""
+    has_met_bug: bool = False
 
 
 class _RestartAudit:
@@ -130,6 +131,8 @@ class _RestartAudit:
             self._report_result(GAP_CUSTOM_STATE_MACHINE)
         elif self._replay.gap:
             self._report_result(self._replay.gap)
+            if self._replay.has_met_bug:
+                self._await_replay(rsm, running.last)
         else:
             self._report_result(GAP_REPLAY_UNFINISHED)
             self._await_replay(rsm, running.last)
@@ -178,6 +181,10 @@ class _RestartAudit:
             was_replaced = rsm.overlay is not overlay  # a snapshot has overtaken the replay
             if was_replaced or rsm.applied.index >= last.index:
                 rsm.on_applied = None
+            # Only now is it certain that the peer does not meet the same bug, which would have its own report.
+            if self._replay.has_met_bug and rsm.applied == last and not was_replaced:
+                self._differences["state"] = f"it cannot be compared, because {self._replay.gap}"
+                self._report_result(self._replay.gap)
             if not was_replaced and (expected := self._replay.states.get(rsm.applied)):
                 with suppress(*DISK_READ_ERRORS):  # the test has damaged the state meanwhile
                     self._record_differences(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
@@ -221,4 +228,5 @@ def _expected_facts_after_replay(stored: DiskContents, state: Engine | None, mac
     except CorruptRecord:
         return _Replay({}, GAP_STATE_LOST)
     except Exception as error:  # noqa: BLE001  # tidy: if the peer meets the same bug, it must be the one to handle it
-        return _Replay({}, f"{GAP_REPLAY_FAILED}: {error!r:.200}")
+        # The other errors come from the disk, or from the replay's limit of memory.
+        return _Replay({}, f"{GAP_REPLAY_FAILED}: {error!r:.200}", not isinstance(error, DISK_READ_ERRORS))

@@ -107,10 +107,13 @@ def test_an_error_of_the_audits_replay_is_not_blamed_on_the_disk(monkeypatch, er
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
         await cluster.kill("server-0-0")
         await cluster.start("server-0-0")
-        return [(result.extent, result.gap) for result in world._audit.restarts]
+        await cluster.settle()
+        return [(result.extent, result.gap) for result in world._audit.restarts], world._audit.take_failure()
 
     monkeypatch.setattr(restart, "facts_after_replay", fail)
-    assert Simulation(1, 60)(body) == [("partly", gap)]
+    results, failure = Simulation(1, 60)(body)
+    assert results == [("partly", gap)]
+    assert failure[1:] == ([f"  state: it cannot be compared, because {gap}"] if type(error) is TypeError else [])
 
 
 @pytest.mark.slow
