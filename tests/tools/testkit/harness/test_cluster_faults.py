@@ -209,7 +209,7 @@ async def test_real_peers_refuse_what_they_cannot_do(tmp_path, autojump_clock):
 
 @pytest.mark.parametrize(("threshold_s", "error"), [(0, "virtual time"), (inf, "virtual time"), (1.0, "started")])
 def test_real_peers_refuse_only_a_mock_clock_that_jumps_at_once_or_never(tmp_path, threshold_s, error):
-    async def up(layout):
+    async def up(layout, limit_s):
         raise ClusterError("started")
 
     cluster = ProcessCluster(tmp_path, **ONE)
