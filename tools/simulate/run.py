@@ -40,7 +40,7 @@ from shardkv.tools.simulate.phases.catch_up import CatchUpPhase, choose_peer_to_
 from shardkv.tools.simulate.phases.order import COSTLY_PHASES, FINAL_PHASES, PHASES, Phase, PhaseContext, phases_until
 from shardkv.tools.simulate.upgrade import UpgradeOperator
 from shardkv.tools.testkit.history.history import History, Op
-from shardkv.tools.testkit.history.linearizability import HistoryBroken, Verdict
+from shardkv.tools.testkit.history.linearizability import HistoryBroken, Verdict, VersionedModel
 from shardkv.tools.testkit.history.linearizability import judge as judge_history
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -179,6 +179,7 @@ class SeedRun:
         faults = draw_faults(world.seed)
         outcome.shape = f"{self.params}; faults: {', '.join(fault.name for fault in faults) or 'none'}"
         self.history = History()
+        self._versions_may_jump = False
         self.ledger = Ledger(exactly_once=self.params.sessions, strict=invariants)
         self.watch = world._watch = InvariantMonitor(invariants=invariants)
         self.cluster = self._build_cluster()
@@ -511,6 +512,9 @@ class SeedRun:
             change = (await controller.read_state()).running
             with suppress(KvError):
                 if change is not None and self.nemesis.gone & change.config.groups.keys():
+                    # A shard that the lost group may have served gets a version floor.
+                    if steps[0] is CancelMode.ACCEPT_LOSS and change.installs:
+                        self._versions_may_jump = True
                     await controller.cancel(steps[0], num=change.config.num)
                 del steps[0]
 
@@ -599,7 +603,7 @@ class SeedRun:
                 if not isinstance(error, StoreError):
                     raise error
                 assert self.nemesis.is_lost_or_damaged(group.names[peer]), f"{group.names[peer]} died in peace: {error}"
-        self.verdict = judge_history(self.resolved_history())
+        self.verdict = judge_history(self.resolved_history(), VersionedModel(jumps=self._versions_may_jump))
         if self.verdict.verdict != "ok":
             raise HistoryBroken(self.verdict)
 
