@@ -14,6 +14,7 @@ from random import Random
 import trio
 
 from shardkv.errors import Refused
+from shardkv.peer.atomic_file import write_file_atomically
 from shardkv.places import RUN_FOLDER, parse_peer_name, peer_name, settings_file
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.rollback import FORKED_JOURNAL_LINE
@@ -251,10 +252,8 @@ def set_clock(folder: Path, name: str, offset_s: int) -> None:
     """Offset the wall clock of the peer `name` by `offset_s` seconds, by writing its clock file under `folder`."""
     path = clock_file(folder, name)
     path.parent.mkdir(parents=True, exist_ok=True)
-    # Replace the file atomically, because the peer may read it at any moment.
-    beside = path.with_suffix(".new")
-    beside.write_text(f"{offset_s:+d}\n", encoding="ascii")
-    beside.replace(path)
+    # The peer may read the file at any moment. It need not be durable, and a sync could stall the run.
+    write_file_atomically(path, f"{offset_s:+d}\n".encode(), 0o666, lambda sync: None)
 
 
 def check_peer_disks(cluster: LocalCluster) -> tuple[str, list[str]]:

@@ -10,13 +10,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from math import inf
 from pathlib import Path
-from tempfile import mkstemp
 from typing import get_args
 
 import click
 
+from shardkv.peer.atomic_file import open_replacement
 from shardkv.shell import command
-from shardkv.store.directory import sync_descriptor
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, key_argument_to_hex, open_progress_bar
@@ -166,20 +165,17 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
             f"nothing was saved: this undo {why}, so it does not replace the older {file}. Give another --output",
             EXIT_UNREACHABLE,
         )
+    part = file.parent / f"undo-{os.urandom(8).hex()}.part"  # another undo may be writing into this folder
     try:
-        descriptor, part = mkstemp(".part", "undo-", file.parent)
         try:
-            with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
+            with open_replacement(file, part, 0o600, owned_like_parent=False) as stream:
                 for key, _, old, _, _, condition in found.outcomes():
                     if old is not None and condition is not None:
                         row = json_row(key, old.value, old.version, old.expires_ms) | condition.json_fields()
-                        stream.write(json.dumps(row) + "\n")
-                stream.flush()
-                sync_descriptor(descriptor)  # soon it may be the only copy of these values
-            Path(part).replace(file)
+                        stream.write(json.dumps(row).encode() + b"\n")
             sync_name(file)
         finally:
-            Path(part).unlink(missing_ok=True)
+            part.unlink(missing_ok=True)  # after an interrupt
     except OSError as error:
         fail(f"{file} cannot be written: {error.strerror}", EXIT_USAGE)
 
