@@ -4,12 +4,18 @@ all machines."""
 from __future__ import annotations
 
 import ctypes
+import errno
 import json
 import os
+import select
 import signal
+import socket
 import subprocess
 import sys
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,13 +23,14 @@ import click
 import trio
 
 from shardkv.errors import LockLost
+from shardkv.tools.cli import lock_guard
 from shardkv.tools.cli.common import argument_bytes, json_option, location_options
 from shardkv.tools.cli.data import has_embedded_store, run_with_client
-from shardkv.tools.cluster.processes import open_pidfd
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client
+    from shardkv.client.lock import Lock
 
 MIN_LOCK_WAIT_S = 1.0
 """The minimum timeout for acquiring the lock, which gives the cluster time to answer. It does not apply to `--wait 0`,
@@ -31,15 +38,12 @@ which tries once."""
 GRACE_FRACTION_OF_TTL = 1 / 12
 """The fraction of the lock's ttl that the command gets to exit after the lock is lost. It is then killed, just before
 someone else can acquire the lock (see `shardkv.client.lock.SAFE_TTL_FRACTION`)."""
-CHILD_EXIT_POLL_INTERVAL_S = 0.02
-"""The interval for polling whether the command has exited after SIGTERM."""
-FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGQUIT)
-KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-"""The signals that a terminal generates from the keyboard. It sends them to the child command too, so they need no
-forwarding there."""
+RENEWAL_POLL_FRACTION_OF_TTL = 1 / 50
+"""The fraction of the lock's ttl within which the guard learns of a renewal."""
 EXIT_CANNOT_RUN, EXIT_COMMAND_NOT_FOUND = 126, 127
 """Exit codes for a command that did not start. Shells use the same."""
-_PR_SET_PDEATHSIG = 1  # the prctl(2) option that signals a child when its parent dies
+_SI_KERNEL = 0x80  # the `si_code` of a signal that a terminal has sent
+_SIGSET_BYTES = 128
 
 
 @click.command()
@@ -76,7 +80,8 @@ def lock(
 
     The exit code is that of the command; 128 + N if signal N ended it; 127 if there is no such command, and 126 if it
     cannot be run. If the lock is lost, for example because the network is down, the command is ended, first with
-    SIGTERM and then with SIGKILL. Signals are passed on to the command.
+    SIGTERM and then with SIGKILL. So are the processes that it has started, and the same happens if `shardkv lock` is
+    killed. Other signals are passed on to all of them, and the lock is then held until the last one has ended.
 
     The command gets a fencing token in SHARDKV_LOCK_TOKEN: a number that increases with each holder of the lock.
 
@@ -94,77 +99,174 @@ def lock(
     if connect is None and has_embedded_store(folder):
         fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", EXIT_USAGE)
 
-    async def work(kv: Client) -> int:
+    async def work(kv: Client) -> _Outcome:
         held = kv.lock(argument_bytes(name), ttl, deadline_s=max(wait, MIN_LOCK_WAIT_S) if wait else wait)
-        code = None
+        outcome = _Outcome()
         try:
             async with held:
-                token = held.token
-                code = await _run_child_command(
-                    command, {**os.environ, "SHARDKV_LOCK_TOKEN": str(token)}, GRACE_FRACTION_OF_TTL * ttl
-                )
+                outcome.token = held.token
+                await _run_guarded(command, held, ttl, signals, outcome)
         except LockLost:
-            if code is None:
-                fail(f"the lock {name!r} was lost, so the command was ended", EXIT_UNREACHABLE)
-            warn(f"the lock {name!r} was lost when the command ended")
-        assert code is not None
-        if as_json:
-            click.echo(json.dumps({"name": name, "token": token, "exit_code": code}), err=True)
-        return code
+            if outcome.was_ended is False:
+                fail(
+                    f"the lock {name!r} was lost, so the command may not have run alone. "
+                    f"Its exit code was {outcome.exit_code}",
+                    EXIT_UNREACHABLE,
+                )
+        if outcome.was_ended is None:
+            fail("the process that guards the command has died, so the command was ended", EXIT_UNREACHABLE)
+        if outcome.was_ended:
+            fail(f"the lock {name!r} was lost, so the command was ended", EXIT_UNREACHABLE)
+        return outcome
 
-    sys.exit(run_with_client(folder, connect, None, work))
+    with _SignalRelay().running() as signals:
+        outcome = run_with_client(folder, connect, None, work)
+    if as_json:
+        click.echo(json.dumps({"name": name, "token": outcome.token, "exit_code": outcome.exit_code}), err=True)
+    if outcome.returncode == -signal.SIGINT and signals.saw_ctrl_c:
+        # After Ctrl-C, bash goes on with its script unless the program that it waits for dies of that signal.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+    sys.exit(outcome.exit_code)
 
 
-async def _run_child_command(command: Sequence[str], environment: dict[str, str], grace_s: float) -> int:
-    """Run `command` as a child process, forward signals to it, and return its exit code as a shell would.
+@dataclass
+class _Outcome:
+    """What has become of the command."""
 
-    If this task is cancelled, the child gets SIGTERM, and SIGKILL after `grace_s`.
+    token: int = 0
+    returncode: int = 0
+    was_ended: bool | None = None
+    """Whether the guard had to end the command. None if the guard has not said."""
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code as a shell shows it."""
+        return self.returncode if self.returncode >= 0 else 128 - self.returncode
+
+
+class _SignalRelay:
+    """The receiver of the signals that the command should get. Without a guard, they have their usual effect.
+
+    A command has already got what the terminal has sent, and a second Ctrl-C would interrupt its cleanup. Python's
+    handlers are not told who has sent a signal. So the signals are blocked, and a thread fetches them.
     """
-    # Without a terminal, the command leads a process group. So signals also reach the processes that it has started.
-    alone = not sys.stdin.isatty()
-    prctl = ctypes.CDLL(None).prctl
-    # What is ignored here, as SIGHUP under nohup, stays ignored, and the command inherits that.
-    passed_on = [number for number in FORWARDED_SIGNALS if signal.getsignal(number) != signal.SIG_IGN]
-    with trio.open_signal_receiver(*passed_on) as signals:
+
+    def __init__(self) -> None:
+        self.saw_ctrl_c = False
+        self.blocked_before = sorted(signal.pthread_sigmask(signal.SIG_BLOCK, []))
+        self.mutex = threading.RLock()
+        """Held to fetch signals, to set `guard`, and to send to it."""
+        self.guard: lock_guard.Channel | None = None
+        self._numbers = lock_guard.forwarded_signals()
+
+    @contextmanager
+    def running(self) -> Iterator[_SignalRelay]:
+        """Receive signals during the block. Enter it before any thread starts, so that all inherit the signal mask."""
+        libc, mask = ctypes.CDLL(None, use_errno=True), ctypes.create_string_buffer(_SIGSET_BYTES)
+        for number in self._numbers:
+            libc.sigaddset(mask, number)
+        if (pending := libc.signalfd(-1, mask, os.O_CLOEXEC)) < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        stopped, stop = os.pipe()
+
+        def relay() -> None:
+            while stopped not in select.select([pending, stopped], [], [])[0]:
+                self.send()
+
+        signal.pthread_sigmask(signal.SIG_BLOCK, self._numbers)
+        thread = threading.Thread(target=relay, name="signals", daemon=True)
+        thread.start()
         try:
-            child = subprocess.Popen(
-                command,
-                env=environment,
-                process_group=0 if alone else None,
-                preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),
+            yield self
+        finally:
+            os.close(stop)
+            thread.join()
+            os.close(stopped)
+            os.close(pending)
+            signal.pthread_sigmask(signal.SIG_SETMASK, self.blocked_before)
+
+    def send(self, *message: object) -> None:
+        """Deal with the signals that have arrived. Then send `message` to the guard, if one is given."""
+        with self.mutex:
+            while (info := signal.sigtimedwait(self._numbers, 0)) is not None:  # type: ignore[attr-defined, unused-ignore]
+                if self.guard is None:
+                    signal.pthread_sigmask(signal.SIG_UNBLOCK, [info.si_signo])
+                    signal.raise_signal(info.si_signo)
+                    signal.pthread_sigmask(signal.SIG_BLOCK, [info.si_signo])
+                    continue
+                # A terminal that hangs up signals only the session's leader, which may be this process.
+                is_from_keyboard = info.si_code == _SI_KERNEL and info.si_signo in (signal.SIGINT, signal.SIGQUIT)
+                self.saw_ctrl_c |= is_from_keyboard and info.si_signo == signal.SIGINT
+                self.guard.send("signal", info.si_signo, is_from_keyboard)
+            if message and self.guard is not None:
+                self.guard.send(*message)
+
+
+async def _run_guarded(
+    command: Sequence[str], held: Lock, ttl: float, signals: _SignalRelay, outcome: _Outcome
+) -> None:
+    """Have a guard run `command`, and fill in `outcome`. If this task is cancelled, the guard ends the command first."""
+    hold, grace_s = held._hold, GRACE_FRACTION_OF_TTL * ttl
+    assert hold is not None
+
+    def held_until() -> float:
+        moment, left_s = lock_guard.now(), hold.left_s()
+        return moment + left_s if left_s else 0.0  # after a suspend, a lost lock may have expired long ago
+
+    orphans = lock_guard.CommandProcesses()
+    ours, theirs = socket.socketpair()
+    with ours:
+        guard = lock_guard.Channel(ours)
+        with theirs, signals.mutex:
+            # The command is not among the arguments, so that `pkill -f COMMAND` spares the guard.
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-S", lock_guard.__file__, str(theirs.fileno())],
+                env={**os.environ, "SHARDKV_LOCK_TOKEN": str(outcome.token)},
+                pass_fds=[theirs.fileno()],
             )
-        except OSError as error:
-            warn(f"{command[0]}: {error.strerror}")
-            return EXIT_COMMAND_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_RUN
-
-        def send(number: int) -> bool:
-            """Send signal `number` to the child, or to its process group. Return False if no such process exists any
-            more."""
-            child.poll()
-            try:
-                (os.killpg if alone else os.kill)(child.pid, number)
-            except ProcessLookupError:
-                return False
-            return True
-
-        async def pass_on() -> None:
-            async for number in signals:
-                if alone or number not in KEYBOARD_SIGNALS:
-                    send(number)
-
-        ended = open_pidfd(child.pid)
+            theirs.close()
+            guard.send("start", command, signals.blocked_before, grace_s, held_until())
+            signals.guard = guard
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(pass_on)
-                await trio.lowlevel.wait_readable(ended)
+                nursery.start_soon(_report_renewals, signals, held_until, RENEWAL_POLL_FRACTION_OF_TTL * ttl)
+                await _follow_guard(guard, command[0], signals, outcome)
                 nursery.cancel_scope.cancel()
         finally:
-            os.close(ended)
-            if child.poll() is None:
-                send(signal.SIGTERM)
-                with trio.CancelScope(shield=True, deadline=trio.current_time() + grace_s):
-                    while send(0):
-                        await trio.sleep(CHILD_EXIT_POLL_INTERVAL_S)
-                send(signal.SIGKILL)
-    code = child.wait()
-    return code if code >= 0 else 128 - code
+            with trio.CancelScope(shield=True):
+                ours.shutdown(socket.SHUT_WR)
+                process.send_signal(signal.SIGCONT)  # somebody may have stopped it
+                await _follow_guard(guard, command[0], signals, outcome)
+                process.wait()
+                if outcome.was_ended is None:  # the guard has died, and this process has inherited its children
+                    await trio.to_thread.run_sync(orphans.end, lock_guard.now() + grace_s)
+            with signals.mutex:
+                signals.guard = None
+
+
+async def _report_renewals(signals: _SignalRelay, held_until: Callable[[], float], interval_s: float) -> None:
+    reported = 0.0
+    while True:
+        if (until := held_until()) > reported + interval_s:
+            signals.send("until", until)
+            reported = until
+        await trio.sleep(interval_s)
+
+
+async def _follow_guard(guard: lock_guard.Channel, program: str, signals: _SignalRelay, outcome: _Outcome) -> None:
+    """Act on the guard's messages until it has ended."""
+    while not guard.is_closed:
+        await trio.lowlevel.wait_readable(guard.socket)
+        for message in guard.receive():
+            match message:
+                case ["exited", returncode]:
+                    outcome.returncode = returncode
+                    signals.send("finish")
+                case ["failed", number]:
+                    warn(f"{program}: {os.strerror(number)}")
+                    outcome.returncode = EXIT_COMMAND_NOT_FOUND if number == errno.ENOENT else EXIT_CANNOT_RUN
+                case ["waiting", pids]:
+                    warn(f"the lock is held until these processes of the command end: {' '.join(map(str, pids))}")
+                case ["done", was_ended]:
+                    outcome.was_ended = was_ended
