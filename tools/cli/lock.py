@@ -46,7 +46,27 @@ _SI_KERNEL = 0x80  # the `si_code` of a signal that a terminal has sent
 _SIGSET_BYTES = 128
 
 
-@click.command()
+class _WrapperCommand(click.Command):
+    """A command whose own options end at its second argument, where the command to run begins."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Put the missing `--` into `args`, and parse them. Click can end the options only at the first argument."""
+        options = [one for one in self.params if isinstance(one, click.Option) and not one.is_flag]
+        with_value = {name for option in options for name in option.opts}
+        words, has_name = enumerate(args), False
+        for at, word in words:
+            if word == "--":
+                break
+            if word in with_value:
+                next(words, None)
+            elif word == "-" or not word.startswith("-"):
+                if has_name:
+                    return super().parse_args(ctx, [*args[:at], "--", *args[at:]])
+                has_name = True
+        return super().parse_args(ctx, args)
+
+
+@click.command(cls=_WrapperCommand)
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
@@ -82,6 +102,8 @@ def lock(
     cannot be run. If the lock is lost, for example because the network is down, the command is ended, first with
     SIGTERM and then with SIGKILL. So are the processes that it has started, and the same happens if `shardkv lock` is
     killed. Other signals are passed on to all of them, and the lock is then held until the last one has ended.
+
+    Options of `shardkv lock` stand before COMMAND. All words after it belong to the command.
 
     The command gets a fencing token in SHARDKV_LOCK_TOKEN: a number that increases with each holder of the lock.
 

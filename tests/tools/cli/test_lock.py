@@ -20,6 +20,7 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.tools.cli.lock import lock
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import is_locked, session_pids
@@ -123,6 +124,22 @@ def is_busy() -> bool:
 def overlaps_with_the_next_job(folder: Path) -> bool:
     with shardkv.connect_sync(folder) as kv, kv.lock("job", ttl=60, deadline_s=LIMIT_S):
         return is_busy()
+
+
+@pytest.mark.parametrize(
+    ("line", "name", "ttl", "command"),
+    [
+        ("job put k --ttl 5 --json -h", "job", 60, "put k --ttl 5 --json -h"),
+        ("job --ttl 9 put --ttl 5", "job", 9, "put --ttl 5"),
+        ("--ttl=9 --json job --wait 0 git log -- file", "job", 9, "git log -- file"),
+        ("job --ttl 9 -- put --ttl 5", "job", 9, "put --ttl 5"),
+        ("--ttl 9 -- -job put --ttl 5", "-job", 9, "put --ttl 5"),
+        ("- --dir -- put --ttl 5", "-", 60, "put --ttl 5"),
+    ],
+)
+def test_the_options_end_where_the_command_begins(line: str, name: str, ttl: int, command: str) -> None:
+    parsed = lock.make_context("lock", line.split()).params
+    assert (parsed["name"], parsed["ttl"], " ".join(parsed["command"])) == (name, ttl, command)
 
 
 # --- signals ---------------------------------------------------------------------------------------------------------
