@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,6 +47,7 @@ PEER_STOP_WAIT_S = 2.0
     help="The directory of a surviving peer, or a backup. With several, each shard comes from its last copy.",
 )
 @click.option("--empty", is_flag=True, help="Recreate shards that have no copy as empty.")
+@click.option("--accept-loss", is_flag=True, help="Go on although a directory that is not given has a newer copy.")
 @click.option(
     "--to",
     "targets",
@@ -60,6 +62,7 @@ def recover(
     gids: tuple[int, ...],
     paths: tuple[Path, ...],
     empty: bool,
+    accept_loss: bool,
     targets: tuple[int, ...],
     yes: bool,
     folder: Path,
@@ -88,7 +91,7 @@ def recover(
     if connect is None:
         refuse_copied_folder(folder)
     options = _RecoverOptions(
-        sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline
+        sorted(set(gids)), paths, empty, accept_loss, sorted(set(targets)), yes, None if connect else folder, deadline
     )
     with ExitStack() as stack:
         config, losses = run_with_cluster(
@@ -111,6 +114,7 @@ class _RecoverOptions:
     lost: Sequence[int]
     paths: Sequence[Path]
     empty: bool
+    accept_loss: bool
     targets: Sequence[int]
     yes: bool
     folder: Path | None
@@ -148,10 +152,13 @@ async def _recover(options: _RecoverOptions, remote: RunningCluster, stack: Exit
         return await client.query(), []
     if plan.posted is None:
         _check_target_groups(options, routing, manifest, (await api.fetch_repairs(client))[1])
-    warnings = list(newer_copy_warnings(options.paths, options.folder, cluster, plan.changes))
+    look_for_newer_copies = partial(
+        newer_copy_warnings, options.paths, options.folder, cluster, plan.changes, accept_loss=options.accept_loss
+    )
+    warnings = list(look_for_newer_copies())
 
     async def last_check() -> None:
-        for warning in newer_copy_warnings(options.paths, options.folder, cluster, plan.changes):
+        for warning in look_for_newer_copies():
             if warning not in warnings:
                 fail(f"no group was given up, because the copies have changed meanwhile: {warning}", EXIT_USAGE)
         await _require_lost_groups_stopped(remote, await client.routing(), options.lost)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.ctrler.rebuild import format_numbers
+from shardkv.errors import Refused
 from shardkv.machine.shards import State, arrival_config_num
 from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
@@ -150,14 +151,20 @@ def open_sources(
 
 
 def newer_copy_warnings(
-    given: Sequence[Path], folder: Path | None, cluster: ClusterBeingRecovered, taken: Mapping[int, int]
+    given: Sequence[Path],
+    folder: Path | None,
+    cluster: ClusterBeingRecovered,
+    taken: Mapping[int, int],
+    *,
+    accept_loss: bool = False,
 ) -> Iterator[str]:
     """Yield a warning for each place that may have later writes of a lost group than the recovery takes.
 
     These are the entries that a repair has cut from a log, and the directories that were not given, if they have a
     later copy of a shard or cannot be read. They are looked for in the cluster's `folder`, and beside the given ones.
-    `taken` is `Plan.changes`.
+    `taken` is `Plan.changes`. Unless the operator has chosen to `accept_loss`, a later copy raises `Refused` instead.
     """
+    newer_copies: dict[Path, str] = {}
     for path in dict.fromkeys(given):
         yield from map(format_omitted_note, list_cut_entry_files(path))
     scope = discover_peers([*([folder] if folder else []), *(path.absolute().parent for path in given)])
@@ -183,8 +190,14 @@ def newer_copy_warnings(
         if is_ours:
             yield from map(format_omitted_note, list_cut_entry_files(place))
         if newer := [shard for shard, changes in found if changes > max(taken.get(shard, changes), 0)]:
-            option = command("", from_=place)
-            yield f"{place} has a NEWER copy of {format_numbers('shard', newer)}. To keep it, add `{option}`"
+            newer_copies[place] = f"{place} has a NEWER copy of {format_numbers('shard', newer)}"
+    if newer_copies and not accept_loss:
+        keep = command("", from_=list(newer_copies))
+        raise Refused(
+            f"{'; '.join(newer_copies.values())}. To keep the newer writes, add `{keep}`. "
+            "To give them up, add `--accept-loss`"
+        )
+    yield from newer_copies.values()
 
 
 def _open_directory_source(

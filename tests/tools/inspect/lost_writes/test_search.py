@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from shardkv import disks, txn
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
-from shardkv.errors import NoKey, VersionMismatch
+from shardkv.errors import NoKey, Refused, VersionMismatch
 from shardkv.raftlog.types import LogId
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
@@ -519,15 +519,15 @@ def test_a_recovery_is_warned_of_and_named_and_no_byte_of_a_key_reaches_the_term
 
     cluster = ClusterBeingRecovered(bytes.fromhex(read_peer_summary(given).cluster), SHARDS, [1])
 
-    def warnings(path: Path, beside: Path) -> list[str]:
+    def warnings(path: Path, beside: Path, accept_loss: bool = False) -> list[str]:
         with ExitStack() as stack:
             (source,) = open_sources(stack, [path], cluster, lambda: 1)
-        return list(
-            newer_copy_warnings([path], beside, cluster, {shard: one.changes for shard, one in source.shards.items()})
-        )
+        taken = {shard: one.changes for shard, one in source.shards.items()}
+        return list(newer_copy_warnings([path], beside, cluster, taken, accept_loss=accept_loss))
 
-    (warning,) = warnings(given, folder)
-    assert warning.startswith(f"{folder / 'server-1-0'} has a NEWER copy of shard 0.")
+    with pytest.raises(Refused, match=r"NEWER copy of shard 0\. .* `--from \S+/cluster/server-1-0`.* `--accept-loss`"):
+        warnings(given, folder)
+    assert warnings(given, folder, accept_loss=True) == [f"{folder / 'server-1-0'} has a NEWER copy of shard 0"]
     assert warnings(folder / "server-1-0", given.parent) == []
     (folder / "server-1-0" / "log" / "data.mdb").write_bytes(b"no database")
     assert "may have a newer copy, but it cannot be read" in warnings(given, folder)[0]
