@@ -26,9 +26,25 @@ from shardkv.tools.simulate.phases.controller_rebuild import copy_with_new_contr
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from shardkv.wire.codes import Code
-from shardkv.wire.protocol import DeleteShard, ListShards, Put, decode_command, encode_command, wrap_with_epoch
+from shardkv.wire.protocol import (
+    DeleteShard,
+    InstallChunk,
+    ListShards,
+    Put,
+    decode_command,
+    encode_command,
+    wrap_with_epoch,
+)
 from shardkv.wire.replies import ListedShard, ShardListing
-from tests.support.recovery import KEYS, SHARDS, check_has_all_keys, lose_controllers_while, shard_state, standing_of
+from tests.support.recovery import (
+    KEYS,
+    SHARDS,
+    check_has_all_keys,
+    lose_controllers_while,
+    recover,
+    shard_state,
+    standing_of,
+)
 
 pytestmark = pytest.mark.virtual
 
@@ -91,6 +107,9 @@ def test_of_two_groups_that_serve_a_shard_neither_is_chosen(records):
         {1: frozen(5, 2), 2: None},
         {1: frozen(5, 2), 2: deleted(3, 1)},
         {1: frozen(5, 2), 2: ListedShard(State.DELETED, 6, 5, 3, 0), 3: None},
+        {1: frozen(5, 2), 2: staging(7)},  # it may be on its way back from a group that nobody knows
+        {1: frozen(5, 2), 2: ListedShard(State.DELETED, 7, 7, None, 0)},  # and that move was cancelled
+        {1: frozen(5, 0), 2: staging(7)},
     ],
 )
 def test_a_frozen_copy_is_not_served_if_a_later_one_may_have_been_on_lost_disks(records):
@@ -166,6 +185,22 @@ def test_a_rebuild_in_the_middle_of_a_move_loses_no_key(gid, state, owner):
         await check_has_all_keys(new)
         with pytest.raises(Refused, match="a rebuild is for empty ones"):
             await api.rebuild(control, group_addresses(old), [])
+
+    with_keys(body)
+
+
+@pytest.mark.medium
+def test_a_frozen_copy_that_may_be_out_of_date_is_served_only_by_a_recovery():
+    async def body(old):
+        new = await lose_controllers_while(old, lambda: shard_state(old, 1, 0) is State.FROZEN, 0, 2)
+        control = new.controller_client()
+        target = new._controller().controller.directory.group_at(2, tuple(group_addresses(old)[2].values()))
+        await target.command(encode_command(InstallChunk(0, 7, b"", b"")), deadline_s=5)  # a later move begins
+        with pytest.raises(Refused, match=r"has shard 0: .* give --lost an unused number"):
+            await api.rebuild(control, group_addresses(old), [])
+        await api.rebuild(control, group_addresses(old), [9])
+        await recover(new, [9], [], empty=True)
+        await check_has_all_keys(new)
 
     with_keys(body)
 
