@@ -168,28 +168,35 @@ async def write_many(
     return await batches.run(keys)
 
 
-def raise_or_log_failed_keys(call: str, found: Mapping[K, int | KvError], *, check: bool) -> None:
-    """Report the keys that have failed, if any: raise with `check`, and otherwise log a warning."""
-    if set(map(type, found.values())) <= {int}:  # each key has a version
-        return
-    errors = {key: error for key, error in found.items() if isinstance(error, KvError)}
-    first_key, first_error = next(iter(errors.items()))
-    unknown = [error for error in errors.values() if isinstance(error, Maybe)]
-    written = len(found) - len(errors)
-    unwritten = len(errors) - len(unknown)
-    verb = "deleted" if call == "delete_many" else "written"
-    counts = f"of {len(found)} keys, {written} were {verb}, {len(unknown)} may have been, and {unwritten} were not"
-    if not check:
-        import logging  # slow to load, and rarely needed
+def _failures(found: Mapping[K, object]) -> dict[K, KvError]:
+    """Return the keys that could not be served, with their errors. A missing key is an answer."""
+    if set(map(type, found.values())) <= {int, Versioned, NoKey}:  # the usual case, without a loop in Python
+        return {}
+    return {key: one for key, one in found.items() if isinstance(one, KvError) and not isinstance(one, NoKey)}
 
-        logging.getLogger("shardkv").warning("shardkv: %s: %s (check=True would raise): %s", call, counts, first_error)
-        # The program gets them as results, so each needs the advice on how to repeat a write safely.
+
+def raise_if_unread(found: Mapping[K, Versioned | KvError]) -> None:
+    """If keys could not be read, raise an error that counts them. It has the class of the first one's error."""
+    if errors := _failures(found):
+        key, first = next(iter(errors.items()))
+        raise type(first)(f"of {len(found)} keys, {len(errors)} could not be read; {key!r:.60}: {first}") from first
+
+
+def report_failed_writes(found: Mapping[K, int | KvError], verb: str, *, check: bool) -> None:
+    """With `check`, raise an error that counts the outcomes, unless each key was `verb` ("written" or "deleted").
+    Otherwise prepare the errors for a program that reads them."""
+    errors = _failures(found)
+    unknown = [error for error in errors.values() if isinstance(error, Maybe)]
+    if not check:
         for error in unknown:
             _add_retry_advice(error)
-    elif written or unknown:  # `Unavailable` and `Refused` would say that nothing was written
-        raise Maybe(f"{counts}; {first_key!r:.60}: {first_error}{_RETRY_ADVICE}") from first_error
-    else:
-        raise first_error
+    elif errors:
+        key, first = next(iter(errors.items()))
+        done, undone = len(found) - len(errors), len(errors) - len(unknown)
+        counts = f"of {len(found)} keys, {done} were {verb}, {len(unknown)} may have been, and {undone} were not"
+        message = f"{counts}; {key!r:.60}: {first}"
+        # `Unavailable` and `Refused` would say that nothing was written.
+        raise (Maybe(message + _RETRY_ADVICE) if done or unknown else type(first)(message)) from first
 
 
 # --- batches ---------------------------------------------------------------------------------------------------------

@@ -353,7 +353,7 @@ async def _put_all(system: OurSystem, keys: Sequence[bytes], value_bytes: int) -
     rng, step = Random(1), FILL_BATCH_BYTES // value_bytes
     async with shardkv.connect(system.controllers, deadline_s=60.0) as kv:
         for at in range(0, len(keys), step):
-            outcome = await kv.put_many({key: rng.randbytes(value_bytes) for key in keys[at : at + step]})
+            outcome = await kv.put_many({key: rng.randbytes(value_bytes) for key in keys[at : at + step]}, check=False)
             for failed in outcome.values():
                 if not isinstance(failed, int):
                     raise BenchError(f"a shard could not be filled: {failed}")

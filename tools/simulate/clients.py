@@ -12,7 +12,6 @@ from typing import Any
 
 import trio
 
-from shardkv.client import many
 from shardkv.client.api import Client
 from shardkv.config import MAX_CONFIG_NUM
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
@@ -248,7 +247,7 @@ class RandomClient:
     async def get_many(self, keys: Sequence[bytes]) -> None:
         """Read `keys` in one call. The history records one get for each key, lasting as long as the whole call."""
         numbers = {key: self.history.begin(self.name, "get", key, trio.current_time()) for key in keys}
-        for key, found in (await self.client.get_many(keys, deadline_s=self.params.deadline_s)).items():
+        for key, found in (await self.client.get_many(keys, check=False, deadline_s=self.params.deadline_s)).items():
             if isinstance(found, NoKey):
                 self._seen_versions[key] = 0
                 self._record_end(numbers[key], "no key")
@@ -266,9 +265,7 @@ class RandomClient:
         values = {key: unique_value(self.params, f"{self.name}/{key.decode()}", self.ops) for key in keys}
         now = trio.current_time()
         numbers = {key: self.history.begin(self.name, "put", key, now, value=values[key], version=None) for key in keys}
-        # `Client.put_many` would log each expected failure.
-        puts = many.PutColumns([*values], [*values], [*values.values()])
-        for key, found in (await many.put_many(self.client, puts, None, self.params.deadline_s)).items():
+        for key, found in (await self.client.put_many(values, check=False, deadline_s=self.params.deadline_s)).items():
             if isinstance(found, Maybe):
                 self._record_end(numbers[key], "maybe")
             elif isinstance(found, Unavailable | Refused):

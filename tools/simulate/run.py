@@ -273,10 +273,7 @@ class SeedRun:
         await cluster._set_up(cluster._controller().controller)
         if self.params.rows:
             row = b".".rjust(max(20, self.params.value_bytes), b".")
-            found = await cluster.client(own_controller=True).put_many(
-                {f"row{n}": row for n in range(self.params.rows)}
-            )
-            assert all(isinstance(version, int) for version in found.values()), found
+            await cluster.client(own_controller=True).put_many({f"row{n}": row for n in range(self.params.rows)})
         # The network becomes unreliable only after the setup.
         self.world.net.conditions = self.params.net
         for number in range(self.params.clients):

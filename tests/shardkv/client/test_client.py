@@ -160,7 +160,7 @@ def test_many_keys_give_a_result_or_an_error_per_key() -> None:
         assert isinstance(found["absent"], NoKey)
         assert await kv.get_many([]) == {} and await kv.put_many({}) == {}
         cluster.group(1).crash()
-        mixed = await kv.get_many(values, deadline_s=2.0)
+        mixed = await kv.get_many(values, check=False, deadline_s=2.0)
         shards = (await kv._router.config()).shards
         for key, result in mixed.items():
             dead = shards[shard_of(str(key).encode(), 12)] == 1
@@ -313,7 +313,8 @@ def test_a_silent_group_does_not_hold_up_large_values_for_others() -> None:
         began = trio.current_time()
 
         async def silent() -> None:
-            assert all(isinstance(found, KvError) for found in (await kv.put_many(of[2], deadline_s=5.0)).values())
+            results = await kv.put_many(of[2], check=False, deadline_s=5.0)
+            assert all(isinstance(found, KvError) for found in results.values())
             assert trio.current_time() - began < 10.1, "a second deadline, for those that waited for the first ones"
 
         async with trio.open_nursery() as nursery:

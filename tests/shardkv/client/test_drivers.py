@@ -205,7 +205,9 @@ def test_at_the_deadline_a_write_is_unknown_and_a_read_has_failed(cluster, conne
             kv.get("k", deadline_s=deadline_s)
         with pytest.raises(shardkv.Unavailable, match=f"no answer in {deadline_s} s"):
             kv.scan(deadline_s=deadline_s)
-        outcomes = sent(lambda value: kv.put_many({"a": value, "b": value}, deadline_s=deadline_s).values())
+        outcomes = sent(
+            lambda value: kv.put_many({"a": value, "b": value}, check=False, deadline_s=deadline_s).values()
+        )
         assert {*map(type, outcomes)} == {shardkv.Maybe}
         assert not [value for value in unsent if value.decode() in repr(cluster.asked)], "it was sent after all"
         assert kv.client._session.of(0).open == {}

@@ -78,7 +78,7 @@ def keys_in(request: Request) -> set[bytes]:
 def test_many_keys_share_a_request() -> None:
     async def body(server: Server, kv: Client) -> None:
         values = {key: key * 2 for key in values_of(1000)}
-        assert list((await kv.put_many(values, ttl=60, check=True)).items()) == [(key, 1) for key in values]
+        assert list((await kv.put_many(values, ttl=60)).items()) == [(key, 1) for key in values]
         assert kv.requests_sent == 1 + 4
         found = await kv.get_many([*values, "k7", "absent"])
         assert kv.requests_sent == 5 + 3
@@ -107,7 +107,10 @@ def test_two_spellings_of_a_key_are_two_puts_in_order() -> None:
 def test_the_second_spelling_is_not_sent_while_the_first_may_still_take_effect() -> None:
     async def body(server: Server, kv: Client) -> None:
         server.instead = lambda request: "lost" if request.method == Method.WRITE else None
-        assert list(map(type, (await kv.put_many({"a": b"1", b"a": b"2"})).values())) == [Maybe, Unavailable]
+        assert list(map(type, (await kv.put_many({"a": b"1", b"a": b"2"}, check=False)).values())) == [
+            Maybe,
+            Unavailable,
+        ]
         assert await kv.get("a") == (b"1", 1)
 
     alone(body, sessions=False)
@@ -138,7 +141,7 @@ def test_a_short_deadline_is_not_spent_behind_other_keys_of_the_call() -> None:
 
         await kv.put("any", b"")
         server.instead = lambda request: "silent"
-        await kv.put_many(values, deadline_s=0.2)
+        await kv.put_many(values, check=False, deadline_s=0.2)
         server.instead = lambda request: None
         async with trio.open_nursery() as nursery:
             server.answer = lambda request: nursery.start_soon(slowly, request)
@@ -153,7 +156,7 @@ def test_the_largest_values_are_written_read_and_replaced_by_small_ones() -> Non
 
     async def body(server: Server, kv: Client) -> None:
         values = values_of(9) | values_of(5, bytes(MAX_VALUE_BYTES))
-        await kv.put_many(values, check=True)
+        await kv.put_many(values)
         assert await kv.get_many(values) == {key: (value, 1) for key, value in values.items()}
         assert await kv.put_many(values_of(9)) == dict.fromkeys(values, 2)
 
@@ -163,10 +166,11 @@ def test_the_largest_values_are_written_read_and_replaced_by_small_ones() -> Non
 def test_a_key_that_is_refused_does_not_fail_the_others() -> None:
     async def body(server: Server, kv: Client) -> None:
         server.instead = lambda request: error(Code.REFUSED, "bad") if b"k77" in keys_in(request) else None
-        for found, fine in ((await kv.put_many(values_of(300)), 1), (await kv.get_many(values_of(300)), (b"v", 1))):
+        for call, fine in ((kv.put_many, 1), (kv.get_many, (b"v", 1))):
+            found = await call(values_of(300), check=False)
             assert isinstance(found.pop(b"k77"), Refused) and set(found.values()) == {fine}
         with pytest.raises(Maybe, match="299 were written, 0 may have been, and 1 were not; b'k77'") as raised:
-            await kv.put_many(values_of(300), check=True)
+            await kv.put_many(values_of(300))
         assert isinstance(raised.value.__cause__, Refused)
 
     alone(body)
@@ -178,9 +182,9 @@ def test_a_key_that_is_refused_does_not_fail_the_others() -> None:
 def test_check_says_that_nothing_was_written_only_if_that_is_sure(reply: object, kind: type[KvError]) -> None:
     async def body(server: Server, kv: Client) -> None:
         server.instead = lambda request: reply if request.method == Method.WRITE else None
-        assert {type(found) for found in (await kv.put_many(values_of(20))).values()} == {kind}
-        with pytest.raises(kind):
-            await kv.put_many(values_of(20), check=True)
+        assert {type(found) for found in (await kv.put_many(values_of(20), check=False)).values()} == {kind}
+        with pytest.raises(kind, match="of 20 keys, 0 were written"):
+            await kv.put_many(values_of(20))
 
     alone(body)
 
@@ -190,7 +194,7 @@ def test_a_batch_whose_reply_is_lost_takes_effect_once(sessions: bool) -> None:
     async def body(server: Server, kv: Client) -> None:
         losses = ["lost"]
         server.instead = lambda request: losses.pop() if losses and request.method == Method.WRITE else None
-        found = list((await kv.put_many(values_of(many.MAX_PUT_BATCH_KEYS + 2))).values())
+        found = list((await kv.put_many(values_of(many.MAX_PUT_BATCH_KEYS + 2), check=False)).values())
         lost = [one for one in found if one != 1]
         assert not lost if sessions else len(lost) in (2, many.MAX_PUT_BATCH_KEYS) and isinstance(lost[0], Maybe)
         assert set((await kv.get_many(values_of(len(found)))).values()) == {(b"v", 1)}
@@ -214,7 +218,7 @@ def test_with_the_server_down_a_large_call_ends_after_one_deadline(value: bytes)
         values = values_of(600, value) | {"k1": value}
         for call, kinds in ((kv.put_many, {Maybe, Unavailable}), (kv.get_many, {Unavailable})):
             began = trio.current_time()
-            assert set(map(type, (await call(values, deadline_s=0.2)).values())) == kinds
+            assert set(map(type, (await call(values, check=False, deadline_s=0.2)).values())) == kinds
             assert trio.current_time() - began == pytest.approx(0.2)
 
     alone(body)
@@ -229,7 +233,7 @@ def test_a_group_that_is_down_fails_only_its_keys_and_after_one_deadline() -> No
         cluster.group(1).crash()
         for call in (kv.put_many, kv.get_many):
             began = trio.current_time()
-            for key, found in (await call(values, deadline_s=2.0)).items():
+            for key, found in (await call(values, check=False, deadline_s=2.0)).items():
                 assert isinstance(found, KvError) == (kv._router.owner(key) == 1)
             assert trio.current_time() - began < 2.1
 
@@ -245,7 +249,7 @@ def test_a_shard_that_nobody_serves_fails_only_its_keys() -> None:
         await group.command(encode_command(Freeze(0, 9, 0, ())), deadline_s=5)
         for call in (kv.put_many, kv.get_many):
             began = trio.current_time()
-            for key, found in (await call(values_of(100), deadline_s=0.5)).items():
+            for key, found in (await call(values_of(100), check=False, deadline_s=0.5)).items():
                 assert isinstance(found, Unavailable | Maybe) == (shard_of(key, 12) == 0)
             assert trio.current_time() - began < 0.7
 
@@ -256,7 +260,7 @@ def test_a_shard_that_nobody_serves_fails_only_its_keys() -> None:
 def test_both_calls_follow_shards_that_move() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         values, reader = values_of(60), cluster.client(deadline_s=10.0)
-        await kv.put_many(values, check=True)
+        await kv.put_many(values)
         await reader.get_many(values)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cluster._controller().controller.leave, [1])
@@ -276,7 +280,7 @@ def test_delete_many_uses_few_requests_and_takes_effect_once() -> None:
         await kv.put("stays", b"")
         before, lost = kv.requests_sent, ["lost"]
         server.instead = lambda request: lost.pop() if lost and request.method == Method.WRITE else None
-        assert await kv.delete_many([*versions, "k1", "missing"], check=True) == {**versions, "k1": 1, "missing": 0}
+        assert await kv.delete_many([*versions, "k1", "missing"]) == {**versions, "k1": 1, "missing": 0}
         assert not lost and kv.requests_sent - before < 50
         assert [row.key async for row in kv.scan()] == [b"stays"]
         with pytest.raises(TypeError, match="not the one key"):
@@ -286,16 +290,29 @@ def test_delete_many_uses_few_requests_and_takes_effect_once() -> None:
 
 
 @pytest.mark.parametrize("name", ["put_many", "delete_many"])
-def test_a_partial_failure_is_logged_once_unless_it_is_raised(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_partial_failure_raises_unless_results_are_asked_for(name: str, caplog: pytest.LogCaptureFixture) -> None:
     async def body(server: Server, kv: Client) -> None:
         call, refusal = getattr(kv, name), error(Code.REFUSED, "not this one")
         await call(values_of(9))
         server.instead = lambda asked: refusal if asked.method == Method.WRITE and b"k3" in keys_in(asked) else None
-        with pytest.raises(Maybe, match="of 9 keys, 8 were"):
-            await call(values_of(9), check=True)
+        with pytest.raises(Maybe, match=r"of 9 keys, 8 were .* not this one"):
+            await call(values_of(9))
+        assert isinstance((await call(values_of(9), check=False))[b"k3"], Refused)
         assert not caplog.records
-        assert isinstance((await call(values_of(9)))[b"k3"], Refused)
-        (message,) = caplog.messages
-        assert f"{name}: of 9 keys, 8 were" in message and "not this one" in message
+
+    alone(body, sessions=False)
+
+
+@pytest.mark.parametrize(
+    ("reply", "kind", "unread"), [(error(Code.REFUSED, "not this one"), Refused, 1), ("silent", Unavailable, 9)]
+)
+def test_get_many_raises_for_a_key_that_it_cannot_read_but_not_for_a_missing_one(
+    reply: object, kind: type[KvError], unread: int
+) -> None:
+    async def body(server: Server, kv: Client) -> None:
+        assert set(map(type, (await kv.get_many(values_of(9))).values())) == {NoKey}
+        server.instead = lambda asked: reply if b"k3" in keys_in(asked) else None
+        with pytest.raises(kind, match=f"of 9 keys, {unread} could not be read"):
+            await kv.get_many(values_of(9), deadline_s=0.2)
 
     alone(body, sessions=False)

@@ -96,7 +96,7 @@ def test_a_stopped_writer_blocks_no_read_and_no_deadline_and_its_death_blocks_no
     other.stop_in_a_commit("k never")
     with pytest.raises(shardkv.Unavailable, match="no answer in"):
         kv.put("k withdrawn", b"", deadline_s=0.05)
-    until(lambda: isinstance(kv.put_many({"k late": b""}, deadline_s=0.05)["k late"], shardkv.Maybe))
+    until(lambda: isinstance(kv.put_many({"k late": b""}, check=False, deadline_s=0.05)["k late"], shardkv.Maybe))
     until(lambda: f"locked by process {other.pid}" in caplog.text)
     assert store_of(kv).busy_since is None, "this is no hanging disk"
     assert [row.key for row in kv.scan()] == [b"k"] and kv.get("k").version == 1
