@@ -20,6 +20,7 @@ The caller's side:
 
     tcp_transport        keeps a peer's connections to the other peers, and sends its messages
     tcp_client           makes a client's calls
+    cancellation         keeps a block's own error if the closing of its client is cancelled
     tcp_shared           lends a client's connections to other threads
     resolver             looks up host names, and remembers the answers
 

@@ -20,6 +20,7 @@ import trio
 from shardkv.client.loop import PROCESS_EXITING_MESSAGE, LoopInbox, SimulatedLoopInbox, loop
 from shardkv.errors import Maybe, flatten_exception_group
 from shardkv.raftlog.net.base import log_background_error
+from shardkv.raftlog.net.cancellation import is_trio_cancellation
 from shardkv.store.process_local import ProcessLocal
 
 if TYPE_CHECKING:
@@ -63,10 +64,6 @@ async def resume_sent_call(run: ClientLoopRunner, work: Callable[[], Awaitable[T
         if has_started:
             raise
         raise Maybe("the client was closed during the call") from closed
-
-
-def _is_cancellation(error: BaseException) -> bool:
-    return all(isinstance(leaf, trio.Cancelled) for leaf in flatten_exception_group(error))
 
 
 closing_clients: ProcessLocal[set[BackgroundCallRunner]] = ProcessLocal(set)
@@ -245,7 +242,7 @@ async def _run_call(work: _Work, waiter: _Waiter, scope: trio.CancelScope) -> No
         try:
             result = await work()
         except BaseException as error:  # tidy: the caller gets it
-            if _is_cancellation(error):
+            if is_trio_cancellation(error):
                 # If the caller itself cancelled the work, it is not waiting for this outcome.
                 _deliver_outcome(waiter, None, Maybe("the client was closed during the call"))
                 raise
