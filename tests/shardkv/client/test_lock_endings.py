@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
+from random import Random
 
 import pytest
 import trio
@@ -10,8 +11,11 @@ import trio
 import shardkv
 from shardkv import LockLost
 from shardkv.client import lock as locks
+from shardkv.client.api import Client
 from tests.shardkv.client.callers import Faulty
 from tests.shardkv.served import LIMIT_S
+from tests.support.campaigns import seed_ranges
+from tests.support.client_calls import run_with_sim_client
 
 
 class OwnError(Exception):
@@ -20,24 +24,26 @@ class OwnError(Exception):
 
 class OnTrio:
     run, sleep = staticmethod(trio.run), staticmethod(trio.sleep)
+    in_thread = staticmethod(trio.to_thread.run_sync)
 
     @staticmethod
     @asynccontextmanager
     async def timeout():
-        """Yield a function that makes the timeout pass."""
+        """Yield a function that makes the timeout pass, at once or after some seconds."""
         with trio.CancelScope() as scope:
-            yield scope.cancel
+            yield lambda after_s=0: setattr(scope, "deadline", trio.current_time() + after_s)
 
 
 class OnAsyncio:
     run, sleep = staticmethod(lambda main: asyncio.run(main())), staticmethod(asyncio.sleep)
+    in_thread = staticmethod(asyncio.to_thread)
 
     @staticmethod
     @asynccontextmanager
     async def timeout():
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout:
-                yield partial(timeout.reschedule, 0)
+                yield lambda after_s=0: timeout.reschedule(asyncio.get_running_loop().time() + after_s)
 
 
 both_loops = pytest.mark.parametrize("loop", [OnTrio, OnAsyncio])
@@ -74,6 +80,25 @@ def test_a_cancelled_client_has_not_lost_its_lock(store):
                         assert lock.token and not lock.lost
 
     trio.run(main)
+
+
+def test_a_block_whose_release_was_cancelled_with_its_client_does_not_end_normally(tmp_path):
+    async def main():
+        with trio.CancelScope() as scope:
+            async with shardkv.open(tmp_path) as kv:
+                async with kv.lock("job", ttl=600) as lock:
+                    scope.cancel()
+                    with trio.CancelScope(shield=True):
+                        await lock._hold._given.wait()
+                pytest.fail("nobody has checked that the lock was still held")
+
+    trio.run(main)
+
+
+def test_closing_a_client_inside_a_block_is_no_loss(store):
+    with store[1]() as kv, kv.lock("job", ttl=600) as lock:
+        kv.close()
+        lock.check()
 
 
 @both_loops
@@ -130,3 +155,159 @@ def test_a_cancellation_that_gave_way_to_an_error_comes_at_the_next_wait(loop, t
     caught = []
     loop.run(main)
     assert caught
+
+
+async def cancel_a_block(loop, connect, other, seed):
+    """Cancel at a random moment from before the request for the lock until after its release."""
+    rng, name, seen = Random(seed), f"job{seed}", set()
+    covers_client, is_stolen, fails = (rng.random() < chance for chance in (0.5, 0.4, 0.25))
+    moment, after_s = rng.choice(("before", "inside", "at the end")), rng.choice((0, rng.uniform(0, 0.004)))
+
+    async def block(kv, expire):
+        def reach(now):
+            if now == moment:
+                expire(after_s)
+
+        reach("before")
+        async with kv.lock(name, ttl=600):
+            if is_stolen:
+                seen.add("maybe stolen")
+                await loop.in_thread(other.delete, name)
+                seen.add("stolen")
+            reach("inside")
+            await (loop.sleep(rng.uniform(0, 0.002)) if rng.random() < 0.5 else loop.in_thread(other.get, name, None))
+            reach("at the end")
+            if fails:
+                seen.add("failed")
+                raise OwnError
+        seen.add("ended")
+
+    try:
+        if covers_client:
+            async with loop.timeout() as expire, connect() as kv:
+                await block(kv, expire)
+        else:
+            async with connect() as kv, loop.timeout() as expire:
+                await block(kv, expire)
+    except (LockLost, OwnError) as error:
+        seen.add(type(error))
+    assert LockLost not in seen or "maybe stolen" in seen, seed
+    assert not {"stolen", "ended"} <= seen, seed
+    assert ("failed" in seen) == (OwnError in seen), seed
+
+
+@both_loops
+@pytest.mark.parametrize("seeds", seed_ranges(4, 25, 200))
+def test_random_cancellations_report_no_false_loss_and_hide_no_real_one(loop, store, seeds):
+    with store[1]() as other:
+        other.get("open", None)
+        for seed in seeds:
+            loop.run(partial(cancel_a_block, loop, store[0], other, seed))
+
+
+# --- losses that only the release finds ------------------------------------------------------------------------------
+
+THEFTS = {
+    "deleted": lambda kv: kv.delete("job"),
+    "overwritten": lambda kv: kv.put("job", b"of another"),
+    "written back": lambda kv: kv.put("job", kv.get("job").value),
+}
+
+
+@pytest.mark.parametrize("theft", THEFTS)
+def test_a_blocking_lock_reports_a_loss_once_and_never_over_another_error(store, theft):
+    with store[1]() as kv:
+        lock = kv.lock("job", ttl=600)
+
+        def steal():
+            THEFTS[theft](kv)
+            assert not lock.lost
+
+        def acquire_and_lose():
+            kv.delete("job", missing_ok=True)
+            lock.acquire()
+            steal()
+
+        lock.release()
+        with pytest.raises(LockLost), lock:
+            steal()
+        kv.delete("job", missing_ok=True)
+        with pytest.raises(OwnError), lock:
+            steal()
+            raise OwnError
+        acquire_and_lose()
+        with pytest.raises(LockLost):
+            lock.release()
+        lock.release()
+        acquire_and_lose()
+        with pytest.raises(OwnError):
+            try:
+                raise OwnError
+            finally:
+                lock.release()
+        try:
+            raise OwnError
+        except OwnError:  # this error is older than the lock
+            acquire_and_lose()
+            with pytest.raises(LockLost):
+                lock.release()
+
+
+@both_loops
+def test_an_async_lock_reports_a_loss_once_and_never_over_another_error(loop, store):
+    async def main():
+        async with store[0]() as kv:
+            lock = kv.lock("job", ttl=600)
+            await lock.release()
+            async with lock:
+                await lock.release()
+            with pytest.raises(LockLost):
+                async with lock:
+                    await kv.delete("job")
+            await lock.acquire()
+            await kv.delete("job")
+            with pytest.raises(LockLost):
+                await lock.release()
+            await lock.release()
+            await lock.acquire()
+            with pytest.raises(OwnError):
+                try:
+                    await kv.delete("job")
+                    raise OwnError
+                finally:
+                    await lock.release()
+
+    loop.run(main)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("trouble", ["lost reply", "expiry", "silence"])
+def test_what_happens_while_the_release_waits_is_no_loss(trouble, monkeypatch):
+    real, troubles = Client.txn, [trouble]
+
+    async def troubled(kv, *steps, **options):
+        if troubles and troubles.pop() == "lost reply":
+            assert await real(kv, *steps, **options)
+            raise shardkv.Maybe("the reply was lost")
+        if trouble != "lost reply":
+            await trio.sleep(3.5 if trouble == "expiry" else 3600)
+        answers.append(bool(done := await real(kv, *steps, **options)))
+        return done
+
+    async def body(cluster, kv):
+        async with kv.lock("job", ttl=4):
+            await trio.sleep(1)  # before the first renewal
+            monkeypatch.setattr(Client, "txn", troubled)
+        assert answers == ([] if trouble == "silence" else [False])
+
+    answers = []
+    run_with_sim_client(body)
+
+
+def test_a_release_reports_a_lock_whose_time_was_over(tmp_path, monkeypatch):
+    with shardkv.open_sync(tmp_path) as kv:
+        lock, machine_s = kv.lock("job", ttl=600), locks.boot_clock
+        lock.acquire()
+        monkeypatch.setattr(locks, "boot_clock", lambda: machine_s() + 600)
+        with pytest.raises(LockLost):
+            lock.release()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import pytest
 import trio
@@ -99,7 +100,8 @@ def test_a_lock_has_one_holder_at_a_time_and_growing_tokens() -> None:
             await trio.sleep(rng.uniform(0, 0.4))
             # If the lock was lost, nobody knows when. If it is released, nobody knows when the servers hear of it.
             history.begin(name, "release", "job", since if lock.lost else trio.current_time())
-            await lock.release()
+            with suppress(shardkv.LockLost):
+                await lock.release()
 
     under_faults(work)
     assert sum(op.op == "acquire" and op.result == "ok" for op in history) > 20
