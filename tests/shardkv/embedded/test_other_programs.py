@@ -1,5 +1,6 @@
 """A store beside other programs: they replace its files, fill its disk, or only read it."""
 
+import asyncio
 import importlib
 import multiprocessing
 import os
@@ -18,8 +19,10 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.embedded import database
 from shardkv.embedded.kvsrv_direct import DISK_RESERVE_BYTES
+from shardkv.machine import versioned
 from shardkv.store.directory import has_owner
 from shardkv.tools.cli.main import cli
+from shardkv.wire.protocol import Put
 from tests.shardkv.embedded.conftest import store_of
 from tests.shardkv.embedded.modes import MODES
 from tests.support.small_disks import disk_filler, small_disk
@@ -54,11 +57,64 @@ def test_an_idle_client_notices_and_lets_go_of_the_files(folder, monkeypatch, sh
                 call("n")
 
 
+@pytest.fixture(params=["blocking", "trio", "asyncio"])
+def call(request, folder, monkeypatch):
+    """A function that opens the store, writes, calls `harm`, and makes the call `name`. No periodic check runs."""
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600)
+
+    def blocking(shared, harm, name, *args):
+        with shardkv.open_sync(folder, shared=shared) as kv:
+            kv.add("n")
+            harm()
+            getattr(kv, name)(*args)
+
+    async def in_a_loop(shared, harm, name, *args):
+        async with shardkv.open(folder, shared=shared) as kv:
+            await kv.add("n")
+            harm()
+            await getattr(kv, name)(*args)
+
+    runners = {"trio": partial(trio.run, in_a_loop), "asyncio": lambda *args: asyncio.run(in_a_loop(*args))}
+    return runners.get(request.param, blocking)
+
+
+@both_modes
+@pytest.mark.parametrize("write", [("put", "k", b""), ("put_many", {"k": b""})], ids=["put", "put_many"])
+def test_the_first_write_after_a_move_is_refused(folder, call, shared, write):
+    moved = folder.with_name("moved")
+    with pytest.raises(shardkv.Refused, match="deleted, moved or replaced"):
+        call(shared, partial(folder.rename, moved), *write)
+    with shardkv.open_sync(moved) as kv:
+        assert kv.get("k", None) is None
+
+
+@both_modes
+def test_a_write_during_which_the_data_file_is_deleted_is_not_acknowledged(folder, call, monkeypatch, shared):
+    real = versioned.APPLY_BY_COMMAND_TYPE[Put]
+
+    def delete_and_apply(*args):
+        (folder / "state/data.mdb").unlink(missing_ok=True)
+        return real(*args)
+
+    harm = partial(monkeypatch.setitem, versioned.APPLY_BY_COMMAND_TYPE, Put, delete_and_apply)
+    with pytest.raises(shardkv.Maybe, match="deleted, moved or replaced"):
+        call(shared, harm, "put", "k", b"")
+
+
+@both_modes
+def test_a_release_is_the_first_to_find_that_the_lock_is_lost_with_the_files(folder, monkeypatch, caplog, shared):
+    monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600)
+    with shardkv.open_sync(folder, shared=shared) as kv, pytest.raises(shardkv.LockLost), kv.lock("job", ttl=3600):
+        replace(folder / "state/data.mdb")
+    assert not caplog.records
+
+
+@both_modes
 @pytest.mark.parametrize("harm", [os.unlink, replace])
-def test_a_shared_write_looks_at_the_data_file_only_after_its_directory_has_changed(folder, monkeypatch, harm):
+def test_a_write_looks_at_the_data_file_only_after_its_directory_has_changed(folder, monkeypatch, shared, harm):
     monkeypatch.setattr("shardkv.embedded.server.DISK_CHECK_INTERVAL_S", 3600)
     monkeypatch.setattr(database, "_CTIME_GRANULARITY_NS", 50_000_000)
-    with shardkv.open_sync(folder, shared=True) as kv:
+    with shardkv.open_sync(folder, shared=shared) as kv:
         kv.add("n")
         until(lambda: time.time_ns() - (folder / "state").stat().st_ctime_ns > database._CTIME_GRANULARITY_NS)
         kv.add("n")
