@@ -197,6 +197,17 @@ def test_a_lost_lock_ends_the_job_at_a_terminal_but_not_its_pager(folder: Path) 
 
 
 @pytest.mark.slow
+def test_a_loss_that_only_the_release_finds_fails_the_command(folder: Path) -> None:
+    with session(f"exec {LOCK} job --ttl 600 -- sh -c 'echo working; read line'") as job:
+        job.expect("working")
+        with shardkv.connect_sync(folder) as kv:
+            kv.delete("job")
+        job.type("\n")
+        job.expect("was lost, so the command may not have run alone. Its exit code was 0")
+        assert job.wait() == 3
+
+
+@pytest.mark.slow
 def test_a_job_runs_for_longer_than_the_ttl() -> None:
     with session(f"exec {LOCK} job --ttl 4 -- sleep 4") as job:
         assert job.wait() == 0
