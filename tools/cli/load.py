@@ -73,7 +73,8 @@ def _parse_encoding(context: click.Context, option: click.Parameter, name: str |
 @click.option(
     "--quoting",
     type=click.Choice(["csv", "none", "backslash"]),
-    help="Fields have CSV's quotes, none (sqlite3, psql -A), or backslash escapes (mysql, PostgreSQL's COPY). "
+    help="Fields have CSV's quotes (a spreadsheet, pandas, sqlite3 -csv, psql --csv), none (sqlite3 without -csv, "
+    "psql -A), or backslash escapes (mysql, PostgreSQL's COPY without CSV). "
     "Default: csv, but a row that can be read in two ways is an error.",
 )
 @click.option(

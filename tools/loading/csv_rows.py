@@ -21,10 +21,10 @@ MAX_HEADER_SEARCH_LINES = 20
 _BACKSLASH_ESCAPES = dict(zip("0bfnrtv\\\n" + DELIMITERS, "\0\b\f\n\r\t\v\\\n" + DELIMITERS, strict=True))
 """The backslash escapes of PostgreSQL and MySQL exports: the character after the backslash, mapped to its meaning. `N`,
 for NULL, is handled separately."""
-_QUOTING_ADVICE = (
-    "use --quoting csv for a spreadsheet or CSV, --quoting none for sqlite3 or psql -A, "
-    "--quoting backslash for mysql or PostgreSQL's COPY"
+_EXPORT_ADVICE = (
+    "--quoting none for sqlite3 without -csv or psql -A; --quoting backslash for mysql or PostgreSQL's COPY without CSV"
 )
+_QUOTING_ADVICE = f"use --quoting csv for a spreadsheet, pandas, sqlite3 -csv or psql --csv; {_EXPORT_ADVICE}"
 
 
 class KeyValueColumnNames(NamedTuple):
@@ -132,7 +132,7 @@ class _TableParser:
         except csv.Error as error:
             if self.is_plain:
                 raise BadText(f"the row is incomplete or too long ({error})") from None
-            advice = 'inside a quoted field, write " as ""; for an export without quoting, use --quoting none'
+            advice = f'inside a quoted field, write " as "", or use {_EXPORT_ADVICE}'
             raise BadText(f"unbalanced quotes ({error}); {advice}") from None
 
     def _note(self, text: str) -> None:
@@ -169,7 +169,9 @@ class _TableParser:
             raise BadText("the key is empty")
         is_value_last = (self.fields, self.value_at) == (2, 1)
         advice = "export it as CSV" if self.is_plain else f"quote a field that contains {delimiter!r}"
-        if self.may_be_plain and is_value_last:
+        if self.may_be_plain and "\\" in "".join(self.raw):  # it may escape a delimiter
+            advice += f", or {_QUOTING_ADVICE}"
+        elif self.may_be_plain and is_value_last:
             advice += ", or for an export without quoting, use --quoting none"
         if len(cells) > 2 and self.quoting == "none" and is_value_last:
             self._note(
