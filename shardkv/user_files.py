@@ -9,6 +9,7 @@ Clients, peers and commands all import this module, so it must stay cheap.
 
 from __future__ import annotations
 
+import codecs
 import io
 import os
 import re
@@ -65,7 +66,10 @@ def text_lines(
                     raise BadLine(f"not {encoding} text: line {number} has a zero byte: {advice}")
                 if len(line) > line_limit:
                     raise BadLine(f"line {number} is longer than {line_limit:,} characters")
-                # "utf-8-sig" would not do: a byte order mark may also begin a file whose encoding the user has named.
+                # In another encoding, the mark of UTF-8 and all text after it may well decode, to wrong characters.
+                if number == 1 and not is_utf8(encoding) and line[:3].encode(encoding).startswith(codecs.BOM_UTF8):
+                    raise BadLine(f"not {encoding} text: line 1 has the byte order mark of UTF-8: omit --encoding")
+                # "utf-8", "utf-16-le" and "utf-16-be" keep their own byte order mark as a character.
                 yield line if number > 1 else line.lstrip("\ufeff")
                 number += 1
     except UnicodeError as error:
@@ -74,6 +78,11 @@ def text_lines(
                 before = error.object[: error.start].decode(error.encoding, "replace")
                 number += len(re.findall("\r\n?|\n", before))
         raise BadLine(f"not {encoding} text in line {number}: {advice}") from error
+
+
+def is_utf8(encoding: str) -> bool:
+    """Return whether `encoding` is one of Python's names for UTF-8. Raises `LookupError` if it is unknown."""
+    return codecs.lookup(encoding).name in ("utf-8", "utf-8-sig")
 
 
 def read_waiting(stream: IO[bytes], size: int) -> bytes:

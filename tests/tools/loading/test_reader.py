@@ -195,7 +195,8 @@ def test_a_line_break_in_a_header_cell_names_the_option_that_reads_it():
 
 
 @pytest.mark.parametrize(
-    ("encoding", "text"), [("windows-1252", "€ é…"), ("shift_jis", "ポ表"), ("utf-16-be", "😀"), ("cp037", "é")]
+    ("encoding", "text"),
+    [("windows-1252", "€ é…"), ("shift_jis", "ポ表"), ("utf-16-be", "😀"), ("cp037", "é"), ("utf-8-sig", "é")],
 )
 def test_another_encoding_is_loaded_with_the_option(encoding, text):
     data = f"key|value\r\n{text}|{text}\r\n".encode(encoding)
@@ -217,6 +218,8 @@ def test_another_encoding_is_loaded_with_the_option(encoding, text):
         (b"key|value\np|x\\|y\\nz\n", {}, "line 2: 3 fields.* --quoting backslash"),
         (b"value|key\nx\\|y|p\n", {}, "line 2: 3 fields.* --quoting backslash"),
         (b'key|value\np|"x" y\\nz\n', {}, "line 2: unbalanced .* --quoting backslash"),
+        (",key,value\n0,b,é\n".encode("utf-8-sig"), {"encoding": "windows-1252"}, "line 1 .*: omit --encoding$"),
+        ("id,key,value\n0,b,é\n".encode("utf-8-sig"), {"encoding": "gbk"}, "line 1 .*: omit --encoding$"),
         (gzip.compress(CSV.encode()), {}, "line 1: unpack it"),
         (b"value|key\nx|y|a\n", {}, "line 2: .* quote a field that contains '.'$"),
         (b"key,value\na,\x81\n", {"encoding": "cp1252"}, "not cp1252 text in line 2"),
