@@ -206,6 +206,19 @@ class _TableParser:
             # The header ends without a carriage return, so this one may belong to the value.
             if self.ends_in_lf and text.endswith(("\r", "\r\n")):
                 raise BadText(f"the carriage return at the end may belong to the value: {_QUOTING_ADVICE}")
+        if "\\N" in text and not self.quoting:
+            self._check_null(text)
+
+    def _check_null(self, text: str) -> None:
+        """Raise `BadText` if the key or the value in the row `text` is a database's spelling of NULL."""
+        # In quotes it is text, but the reader does not tell which cells had quotes.
+        masked = text.replace('"\\N"', '"text"')
+        (cells,) = csv.reader([masked], delimiter=self.header.delimiter, skipinitialspace=self.header.is_spaced)
+        if "\\N" in (cells[self.key_at], cells[self.value_at]):
+            raise BadText(
+                "\\N may be text or NULL: use --quoting csv for text, "
+                "or --quoting backslash for NULL in an export that puts no field in quotes"
+            )
 
     def _check_plain(self, text: str, cells: list[str]) -> None:
         if self.ends_in_lf and text.endswith("\r\n"):

@@ -125,6 +125,19 @@ def test_a_value_of_several_lines_that_cannot_be_rows_needs_no_option(value):
     assert read(data.encode()) == ([(b"a", value.encode())], [])
 
 
+@pytest.mark.parametrize("data", [b"key,value\na,\\N\n", b"key;value\r\na;\\N\r\n", b'"key","value"\n"\\N",\\N'])
+def test_what_may_be_null_needs_the_option(data):
+    with pytest.raises(BadText, match=r"^line 2: \\N may be text or NULL: .*--quoting csv .* --quoting backslash"):
+        read(data)
+    assert [value for _, value in pairs(data, quoting="csv")] == [b"\\N"]
+    assert [value for _, value in pairs(data, quoting="backslash")] == [b""]
+
+
+def test_what_cannot_be_a_null_value_needs_no_option():
+    data = b'key,value,note\na,"\\N",\\N\nb,c:\\New,\nc,"\\N\r\n""\\N""",\r\n'
+    assert pairs(data) == [(b"a", b"\\N"), (b"b", b"c:\\New"), (b"c", b'\\N\r\n"\\N"')]
+
+
 def test_quotes_in_a_column_that_is_not_loaded_need_no_option():
     assert pairs(b'key|value|note\na|1|"x|y"\n') == [(b"a", b"1")]
 
