@@ -3,6 +3,7 @@ that is not blank, so a pipe needs no option."""
 
 from __future__ import annotations
 
+import codecs
 import sys
 from collections.abc import Iterator
 from itertools import chain
@@ -11,13 +12,12 @@ from typing import BinaryIO
 from shardkv.tools.common.json_rows import parse_row
 from shardkv.tools.loading.csv_rows import KeyValueColumnNames, csv_rows
 from shardkv.tools.loading.rows import BLANK_CHARACTERS, MAX_LINE_CHARS, InputRow, InputWarnings, validate_and_batch
-from shardkv.user_files import BadText, text_lines
+from shardkv.user_files import BadText, is_utf8, text_lines
 
 _ENCODING_ADVICE = (
     "unpack it if it is compressed, and save it as UTF-8 or name its encoding, such as --encoding windows-1252 for "
-    "Excel's CSV or --encoding utf-16 for Unicode text"
+    "Excel's CSV, --encoding utf-16 --quoting csv for Excel's Unicode text, or --encoding utf-16 for other UTF-16"
 )
-_NAMED_ENCODING_ADVICE = "check --encoding (UTF-16 without a byte order mark is utf-16-le or utf-16-be)"
 
 
 def read_batches(
@@ -32,8 +32,9 @@ def read_batches(
     Warnings about dropped data are added to `notes`. Raises `BadText`, which names the line, and
     `OSError`.
     """
-    advice = _NAMED_ENCODING_ADVICE if encoding else _ENCODING_ADVICE
-    lines = text_lines(stream, sys.maxsize, MAX_LINE_CHARS, encoding=encoding or "UTF-8", newline="", advice=advice)
+    encoding = encoding or "UTF-8"
+    advice = _encoding_advice(encoding)
+    lines = text_lines(stream, sys.maxsize, MAX_LINE_CHARS, encoding=encoding, newline="", advice=advice)
     number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_blank_line(line)), (0, ""))
     if not first:
         return
@@ -49,6 +50,15 @@ def read_batches(
     else:
         lines = _warn_if_truncated(lines, number, not stream.seekable(), notes)
         yield from validate_and_batch(csv_rows(lines, number, columns, quoting, notes))
+
+
+def _encoding_advice(encoding: str) -> str:
+    """Return what to do about input that is not in `encoding`."""
+    if is_utf8(encoding):
+        return _ENCODING_ADVICE
+    if codecs.lookup(encoding).name == "utf-16":
+        return "check --encoding (UTF-16 without a byte order mark is utf-16-le or utf-16-be)"
+    return "check --encoding"
 
 
 def _warn_if_truncated(lines: Iterator[str], first: int, is_pipe: bool, notes: InputWarnings) -> Iterator[str]:
