@@ -70,9 +70,12 @@ def csv_rows(
     try:
         for cells in table.rows(lines):
             key, value = cells[key_at], cells[value_at]
-            if key != key.strip() or key[0] == "\ufeff":
+            if key[0] == "\ufeff":
+                raise BadText("the key begins with a byte order mark: if files were joined, load each by itself")
+            if key != key.strip():
                 raise BadText("the key begins or ends with white space: remove it, or use JSON Lines to keep it")
-            if key.lower() == key_name and _column_name(value) == value_name:
+            # A second file's byte order mark may precede the name, and then its quotes count as data.
+            if key.lower() == key_name and _column_name(value.strip('\ufeff"')) == value_name:
                 raise BadText("the header is repeated: remove this line")
             yield (
                 table.line,

@@ -275,6 +275,8 @@ BAD = {
     "line 4: the key is empty": CSV + ",1\n",
     "line 4: the key begins or ends": CSV + "a\xa0,1\n",
     "line 4: the header is repeated": CSV * 2,
+    "line 4: the key begins with a byte order mark": f"\ufeff{CSV}" * 2,
+    "line 3: the header is repeated": '\ufeff"value","key"\n1,a\n' * 2,
     "line 4: unbalanced quotes": CSV + 'a,"1\nb,2\n',
     "line 4: the key has 402 bytes": CSV + "é" * 201 + ",1",
     "line 4: the value has": CSV + "a," + "v" * ((1 << 20) + 1),
