@@ -13,13 +13,14 @@ from shardkv.raftlog.codec import MAX_CBOR_ITEMS_FROM_DISK, encode_head
 from shardkv.raftlog.net.access import Role
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
-from shardkv.tools.backup.file import MAGIC, AtomicBackupFile, BackupWriter, CheckingWriter, Header
+from shardkv.tools.backup.file import MAGIC, AtomicBackupFile, BackupReader, BackupWriter, CheckingWriter, Header
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
 from shardkv.tools.backup.spool import BackupSortedByShard
 from shardkv.tools.common.failure import Failure
 from shardkv.wire.limits import MAX_KEY_BYTES, MAX_SHARD_PAGE_ROWS, MAX_TTL_MS, MAX_VALUE_BYTES
 from shardkv.wire.shard_copy import encode_entries
 from tests.support.backups import ROWS, WALL_MS, backup_bytes, reader, rows_in_shard, rows_of, write_shard
+from tests.support.pipes import hesitant_pipe
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 50])
@@ -32,6 +33,12 @@ def test_the_keys_come_out_in_any_number_of_shards(shards):
             summary = spool.summary(shard)
             assert (summary.rows, summary.last) == (len(wanted), b"\0" + wanted[-1][0] if wanted else b"")
             assert int.from_bytes(summary.hash, "big") == sum(row_hash(*row) for row in wanted) % HASH_MODULUS
+
+
+def test_a_non_blocking_pipe_is_waited_for():
+    data = backup_bytes()
+    with hesitant_pipe(*(data[at : at + 3] for at in range(0, len(data), 3))) as pipe:
+        assert BackupReader(pipe, "it").verify() == reader(data).verify()
 
 
 def test_keys_of_shards_with_different_clocks_keep_their_time_to_live():
