@@ -134,3 +134,14 @@ def test_after_a_cancelled_join_the_advice_leads_to_a_balanced_cluster(cluster):
     assert f"which `shardkv group add 3 --dir {cluster.folder}` moves" in said("ctrl", "join", 3, *here, code=2)
     said("group", "add", 3, *here, code=0)
     assert sorted(ask("query")["shards"]) == [1, 1, 2, 2, 3, 3]
+
+
+@pytest.mark.parametrize("host", ["1=127.0.0.1", "me@db", "db..example", "127.0.0.256", "[1=::1]"])
+def test_init_refuses_what_cannot_be_a_host(tmp_path, host):
+    told = said("init", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", f"{host}:2", code=2)
+    assert f"--group: {host.strip('[]')!r} is neither a host name" in told and not any(tmp_path.iterdir())
+
+
+def test_init_takes_every_kind_of_host(tmp_path):
+    group = "my_db-1:2,1.db.example.:2,bücher.example:2,[::1]:2,[fe80::1%eth0]:2"
+    said("init", "--insecure", "--out", tmp_path, "--ctrl", "localhost:1", "--group", group, code=0)
