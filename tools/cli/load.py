@@ -27,7 +27,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.data import has_embedded_store, print_row, print_write_result, run_with_client, wall_ms
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, Failure, fail, warn
-from shardkv.tools.common.words import pluralize
+from shardkv.tools.common.words import noun_for, pluralize
 from shardkv.tools.loading.csv_rows import KeyValueColumnNames
 from shardkv.tools.loading.duplicates import validate_and_count_rows
 from shardkv.tools.loading.preview import Preview
@@ -207,7 +207,7 @@ def _summary(counts: LoadRowCounts, verb: str = "written") -> str:
     skipped = {"existing": counts.existing, "expired": counts.expired, "lock-like": counts.locks}
     skipped |= {"already restored": counts.identical, "changed": counts.changed}
     parts = ", ".join(f"{count:,} {what}" for what, count in skipped.items() if count)
-    return f"{counts.written:,} row{'s' * (counts.written != 1)} {verb}" + (parts and f", skipped {parts}")
+    return f"{counts.written:,} {noun_for(counts.written, 'row')} {verb}" + (parts and f", skipped {parts}")
 
 
 def _partial_summary(counts: LoadRowCounts) -> str:
