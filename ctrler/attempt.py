@@ -13,19 +13,18 @@ from functools import partial
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S
 from shardkv.ctrler.config_store import Change, CleanupTask
 from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.fan_out import run_all_until_error
 from shardkv.ctrler.first_change import wait_until_groups_shown_unused
-from shardkv.ctrler.groups import RetiredGroup, fetch_shards_in_state
+from shardkv.ctrler.groups import fetch_shards_in_state
 from shardkv.ctrler.move_types import MOVE_ERRORS, ChangeOutdated, Move, MoveStep, UnexpectedReply
 from shardkv.ctrler.moves import Mover
-from shardkv.ctrler.repairs import Repairs, raise_shard_version_floor
+from shardkv.ctrler.repairs import Repairs
 from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.shard_sizes import ShardSizes
-from shardkv.errors import Refused, Unavailable
+from shardkv.errors import Unavailable
 
 MAX_CONCURRENT_MOVES = 16
 """The most shards that move between groups at the same time."""
@@ -130,6 +129,7 @@ class ChangeAttempt:
         back = [move for move in self._moves if decided.shards[move.shard] == old.shards[move.shard]]
         if not back:
             return set()
+        self._mover.given_up |= await self._stored.given_up()  # another controller may have made the decision
         unreached = await self._for_each(back, self._mover.keep)
         given = {CleanupTask(move.target.gid, move.shard, self._num) for move in back if move.target is not None}
         return given | {CleanupTask(old.shards[shard], shard, self._num, keep=True) for shard in unreached}
@@ -210,33 +210,11 @@ class ChangeAttempt:
         """Take each shard back to its source, unless its target serves it already. Return the shards that stay."""
         if repairs.repair_for_config(self._num) is not None:
             self._moves = self._copied_by_repair()
-        installed = [move for move in self._moves if move.shard in self._change.installs]
-        # This comes first, because `take_back` lets the source serve such a shard again at once.
-        await self._skip_lost_versions(repairs, [move for move in installed if isinstance(move.target, RetiredGroup)])
-        stay = await self._for_each(self._moves, self._mover.take_back)
-        # This comes before the history says that the shards stay. After that any controller may send the KEEP, also in
-        # a later cleanup, which cannot know that writes were lost.
-        await self._skip_lost_versions(repairs, [move for move in installed if move.shard in self._mover.given_up])
+        stay = await self._for_each(self._moves, partial(self._mover.take_back, read_given_up=self._stored.given_up))
+        # This comes before the history says that the shards stay, because after that any controller may send the KEEP.
+        copied = {move.shard for move in self._moves if move.source is not None}
+        await self._stored.record_given_up(self._mover.given_up & copied)
         return stay
-
-    async def _skip_lost_versions(self, repairs: Repairs, moves: Sequence[Move]) -> None:
-        """Keep a cancelled change from making keys reuse their versions.
-
-        The shards of `moves` return to their sources although their targets may have accepted writes. Each source must
-        then give higher versions than the target can have used. Raises `ChangeOutdated` if one does not confirm that.
-        """
-        for shard, source, _ in moves:
-            # The recovery of a retired source sets a floor itself.
-            if source is None or source.gid in repairs.retired or (shard, self._num) in repairs.arrived:
-                continue
-            self._progress.note_step(MoveStep(shard, "keep", source.gid, self._now()), shard)
-            try:
-                await raise_shard_version_floor(source, shard, self._num)
-            except (Unavailable, Refused) as error:
-                await trio.sleep(CLEANUP_TASK_TIMEOUT_S)
-                raise ChangeOutdated("the source may be retired by now, or have new addresses") from error
-            finally:
-                self._progress.note_step(None, shard)
 
 
 def _max_parallel_moves(moves: Sequence[Move]) -> int:

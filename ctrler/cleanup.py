@@ -13,7 +13,7 @@ from shardkv.ctrler.config_store import CLEANUP_KEY, CleanupRecord, CleanupTask,
 from shardkv.ctrler.directory import GroupDirectory
 from shardkv.ctrler.groups import ShardGroup, fetch_shard_statuses
 from shardkv.ctrler.records import Records
-from shardkv.ctrler.repairs import Repairs
+from shardkv.ctrler.repairs import Repairs, try_skip_lost_versions
 from shardkv.errors import Refused, Unavailable
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.failpoints import remote_step_failpoints
@@ -143,6 +143,13 @@ class Cleaner:
         """Do these tasks, and return those that succeeded. Once a group has timed out, skip its remaining ones."""
         room = trio.CapacityLimiter(MAX_CONCURRENT_DELETES)
         done: set[CleanupTask] = set()
+        # These records are older than the tasks, so they need no read that a majority confirms.
+        cancelled = sorted({task.num for task in tasks if task.keep})
+        given_up = {num: await self._records.given_up(num, newest=False) for num in cancelled}
+
+        async def may_send(group: ShardGroup, task: CleanupTask) -> bool:
+            needs_floor = task.keep and task.shard in given_up[task.num]
+            return not needs_floor or await try_skip_lost_versions(group, task.shard, task.num, CLEANUP_TASK_TIMEOUT_S)
 
         async def clean_shard(group: ShardGroup, shard_tasks: Sequence[CleanupTask]) -> None:
             async with room:
@@ -150,7 +157,7 @@ class Cleaner:
                     if group.gid in self.unreachable:
                         return
                     try:
-                        if await try_cleanup_task(group, task, CLEANUP_TASK_TIMEOUT_S):
+                        if await may_send(group, task) and await try_cleanup_task(group, task, CLEANUP_TASK_TIMEOUT_S):
                             done.add(task)
                     except Unavailable:
                         self.unreachable.add(group.gid)

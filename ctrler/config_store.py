@@ -5,6 +5,8 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
     next              [2, config JSON, request id, nonce, time_ms, [shard ...], cancelled]
                                                                      the last change: it runs, or it was the last to run
     current           [2, config JSON]                               the current configuration
+    given-up/<num>    [2, [shard ...]]                               the shards that a cancelled change takes back from
+                                                                     a lost target, which may have accepted writes
     config/<num>      [2, config JSON, request id, time_ms, end_ms]  the history; each record is written once
     request/<hex id>  [2, num] or [2, num, why]                      the outcome of a request; `why` if it was cancelled
     cleaned           [2, num, [[gid, shard, num, keep] ...]]        the cleanup: changes up to `num` are cleaned up,
@@ -21,6 +23,8 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
   Both only grow, and no shard is added after the change was cancelled.
 * A change writes its records in this order: `next`, `config/<num>`, `request/...`, `current`, `cleaned`. A crash can
   interrupt it anywhere. Each step may be repeated.
+* `given-up/<num>` exists only if there are such shards. It only grows, and is written before `config/<num>`, so
+  whoever sends a KEEP for one of them knows that a floor must go first. Releases before 2.0.0 ignore it.
 
 **The rule**: the controllers need nothing but a linearizable get and a put by version (`ConfigStore`). So a kvsrv, a
 kvraft of any size, or another store can keep the configuration.
@@ -63,6 +67,11 @@ TOKENS_KEY = "tokens"
 def config_key(num: int) -> str:
     """Return the key of configuration `num` in the history. Leading zeros make the keys sort like the numbers."""
     return f"config/{num:015d}"
+
+
+def given_up_key(num: int) -> str:
+    """Return the key of the shards that change `num` takes back from lost targets."""
+    return f"given-up/{num:015d}"
 
 
 def request_outcome_key(request: bytes) -> str:
@@ -198,6 +207,16 @@ def unpack_past_config(value: bytes) -> PastConfig:
     """Decode a record `config/<num>`. Raises `CodecError` if it is malformed."""
     text, request, time_ms, end_ms = unpack_record(value, 4)
     return PastConfig(_decode_config(text), request, time_ms, end_ms)
+
+
+def pack_given_up(shards: Iterable[int]) -> bytes:
+    """Encode a record `given-up/<num>`."""
+    return dumps([RECORD_FORMAT_VERSION, sorted(shards)])
+
+
+def unpack_given_up(value: bytes | None) -> frozenset[int]:
+    """Decode a record `given-up/<num>`. A missing one counts as empty. Raises `CodecError` if it is malformed."""
+    return frozenset(() if value is None else map(checked_shard, checked_array(unpack_record(value, 1)[0])))
 
 
 def pack_outcome(outcome: ChangeOutcome) -> bytes:

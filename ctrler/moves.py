@@ -11,15 +11,18 @@ known in these cases:
 * No INSTALL was sent. A controller records this in the store before it sends one
   (`RunningChangeRecord.record_install`).
 * The target has accepted a delete with the change's number. After this it refuses the INSTALL.
-* The target does not answer, and an operator accepts that writes there are lost. The source must then raise the
-  shard's version floor before the change can end (`ChangeAttempt.undo_moves`).
+* The target does not answer, and an operator accepts that writes there are lost.
 
 Otherwise the shard goes to the target, or the change waits for the target's answer.
+
+A shard that returns from a silent or retired target after an INSTALL is **given up**. Each KEEP for it, also one of the
+cleanup, directly follows a RAISE_FLOOR, so that the source repeats no version that the target has given out.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from math import inf
 
@@ -28,8 +31,11 @@ import trio
 from shardkv.ctrler.config_store import CancelMode, Change
 from shardkv.ctrler.copier import Copier, ShardStatusGetter
 from shardkv.ctrler.copy_progress import CopyProgress
+from shardkv.ctrler.groups import RetiredGroup
 from shardkv.ctrler.move_calls import CopyRefused, MoveCalls
 from shardkv.ctrler.move_types import Move, MoveStepReporter, RunningChangeRecord, UnexpectedReply
+from shardkv.ctrler.repairs import try_skip_lost_versions
+from shardkv.errors import Unavailable
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.wire.limits import MAX_PAGE_BYTES
 from shardkv.wire.shard_copy import new_empty_shard_summary
@@ -66,7 +72,7 @@ class Mover:
         self.progress: dict[int, CopyProgress] = {}
         """The progress of each shard whose move has begun, except for those that are created empty."""
         self.given_up: set[int] = set()
-        """The shards that `take_back` has left at their sources without an answer of their targets."""
+        """The shards that are known to be given up. `take_back` adds to them, and `keep` raises their floors."""
         self._change = change
         self._stored = stored
         self._copier = Copier(page_bytes, status_of)
@@ -141,16 +147,18 @@ class Mover:
 
     # --- a cancelled change ------------------------------------------------------------------------------------------
 
-    async def take_back(self, move: Move) -> bool:
+    async def take_back(self, move: Move, read_given_up: Callable[[], Awaitable[frozenset[int]]]) -> bool:
         """Undo a cancelled move. Return False if the shard stays at its source, and True if its target already serves
         it.
 
         If an INSTALL may have been sent, wait for the target's answer, unless the operator has accepted the loss of
-        writes.
+        writes. `read_given_up()` must return the shards that the store has as given up.
         """
-        return await self._run_with_progress(move, self._take_back)
+        return await self._run_with_progress(move, partial(self._take_back, read_given_up))
 
-    async def _take_back(self, move: Move, copy: CopyProgress, calls: MoveCalls) -> bool:
+    async def _take_back(
+        self, read_given_up: Callable[[], Awaitable[frozenset[int]]], move: Move, copy: CopyProgress, calls: MoveCalls
+    ) -> bool:
         if move.target is None:
             return False  # no `keep` yet: first the history must say that the shard stays
         if move.shard in self._change.installs:
@@ -166,6 +174,10 @@ class Mover:
                 return False  # no `keep` yet either: another controller may have got the target's answer
             if not withdrawn:
                 return True
+            # The answer for a retired group is made up. A real one may have served the shard too, until the cleanup of
+            # another controller revoked it.
+            if isinstance(move.target, RetiredGroup) or move.shard in await read_given_up():
+                self.given_up.add(move.shard)
         await self.keep(move)
         return False
 
@@ -173,14 +185,24 @@ class Mover:
         """Tell the source to keep the shard. Return True if it does, or if there is no source.
 
         False means that it must be told again later: it did not answer within `KEEP_SHARD_TIMEOUT_S`, an empty group
-        answered in its place, or it refused after `--accept-loss`.
+        answered in its place, it refused a floor, or it refused the KEEP after `--accept-loss`.
         """
         if move.source is None:
             return True
         calls = self._new_calls(move, lambda: False)
         try:
             with trio.move_on_after(KEEP_SHARD_TIMEOUT_S):
+                if move.shard in self.given_up and not await self._skip_lost_versions(calls):
+                    return False
                 return await calls.keep(may_refuse=self._change.cancelled is CancelMode.ACCEPT_LOSS)
             return False
         finally:
             calls.clear_waiting()
+
+    async def _skip_lost_versions(self, calls: MoveCalls) -> bool:
+        calls.report_waiting(calls.source, "keep")
+        with suppress(Unavailable):
+            return await try_skip_lost_versions(
+                calls.source, calls.shard, self._change.config.num, KEEP_SHARD_TIMEOUT_S
+            )
+        return False

@@ -19,10 +19,13 @@ from shardkv.ctrler.config_store import (
     ChangeOutcome,
     ConfigStore,
     config_key,
+    given_up_key,
+    pack_given_up,
     pack_outcome,
     request_outcome_key,
     unpack_change,
     unpack_config,
+    unpack_given_up,
     unpack_outcome,
     unpack_past_config,
 )
@@ -127,6 +130,17 @@ class Records:
                 return False
             except Maybe:
                 continue
+
+    # --- the shards that a cancel takes back from lost targets -------------------------------------------------------
+
+    async def given_up(self, num: int, *, newest: bool = True) -> frozenset[int]:
+        """Read which shards change `num` takes back although their targets may have accepted writes."""
+        value, _ = await self.get(given_up_key(num), newest=newest)
+        return unpack_given_up(value)
+
+    async def add_given_up(self, num: int, shards: set[int]) -> None:
+        """Add `shards` to those that `given_up` returns."""
+        await self.update(given_up_key(num), lambda value: pack_given_up(unpack_given_up(value) | shards))
 
     # --- the outcomes of requests ------------------------------------------------------------------------------------
 

@@ -305,7 +305,8 @@ async def _serve_held_copies_again(
         if record is None or record.state not in (State.FROZEN, State.SERVING):
             raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
         # The lost group may have used the next versions for other values.
-        await raise_shard_version_floor(group, shard, num)
+        if (reply := await raise_shard_version_floor(group, shard, num, MAX_GROUP_CALL_TIMEOUT_S)).code is not Code.OK:
+            raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
         body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=REPAIR_CALL_TIMEOUT_S)
         if (reply := decode_reply(body, 0)).code is not Code.OK:
             raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Repair, checked_repair
 from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_record
-from shardkv.ctrler.groups import MAX_GROUP_CALL_TIMEOUT_S, ShardGroup
+from shardkv.ctrler.groups import RetiredGroup, ShardGroup
 from shardkv.ctrler.methods import checked_gid, checked_recovery_request, checked_shard_move_nums
 from shardkv.ctrler.request_types import RecoveryRequest
 from shardkv.errors import Refused
@@ -30,8 +30,8 @@ from shardkv.raftlog.codec import checked_array, dumps, loads_stored
 from shardkv.shell import command
 from shardkv.wire.codes import Code
 from shardkv.wire.limits import checked_int
-from shardkv.wire.protocol import MAX_EPOCH, RaiseFloor, encode_command
-from shardkv.wire.replies import decode_reply
+from shardkv.wire.protocol import MAX_EPOCH, ListShards, RaiseFloor, encode_command
+from shardkv.wire.replies import Reply, decode_reply, ok_field_count, shard_listing_of
 from shardkv.wire.shard_copy import counter_base_of_config
 
 REPAIRS_KEY = "repairs"
@@ -123,18 +123,34 @@ def unpack_repairs(value: bytes | None) -> Repairs:
     )
 
 
-async def raise_shard_version_floor(group: ShardGroup, shard: int, num: int) -> None:
+async def raise_shard_version_floor(group: ShardGroup, shard: int, num: int, deadline_s: float) -> Reply:
     """Make `group` give future writes to `shard` higher versions than any key can have had before configuration `num`.
 
     Call this before a group serves an old copy of a shard again, if the shard had moved on to a group that is now lost
-    and may have accepted writes. Otherwise a client could see one version with two different values. Raises
-    `Unavailable` or `Refused`.
+    and may have accepted writes. Otherwise a client could see one version with two different values. Returns the
+    group's reply, or raises `Unavailable`.
     """
-    body = await group.command(
-        encode_command(RaiseFloor(counter_base_of_config(num), shard)), deadline_s=MAX_GROUP_CALL_TIMEOUT_S
-    )
-    if (reply := decode_reply(body, 0)).code is not Code.OK:
-        raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
+    floor = RaiseFloor(counter_base_of_config(num), shard)
+    return decode_reply(await group.command(encode_command(floor), deadline_s=deadline_s), 0)
+
+
+async def try_skip_lost_versions(source: ShardGroup, shard: int, num: int, deadline_s: float) -> bool:
+    """Raise the floor of a shard that change `num` has given up at its target. Return whether the KEEP may follow.
+
+    Raises `Unavailable` if `source` does not answer in time.
+    """
+    if isinstance(source, RetiredGroup):
+        return True  # its recovery sets a floor
+    reply = await raise_shard_version_floor(source, shard, num, deadline_s)
+    if reply.code is not Code.OK:
+        # Below level 4 a group has no floors, and replies BAD_REQUEST. Its level may not rise for long, so the shard
+        # does not wait for that.
+        return reply.code is Code.BAD_REQUEST
+    # A stand-in on empty disks replies OK too, and the KEEP might then reach the real group.
+    listing = ListShards()
+    reply = decode_reply(await source.command(encode_command(listing), deadline_s=deadline_s), ok_field_count(listing))
+    record = shard_listing_of(reply).shards.get(shard) if reply.code is Code.OK else None
+    return record is not None and (record.num > num or record.changes >= counter_base_of_config(num))
 
 
 def require_no_lost_groups(repairs: Repairs, old: ShardConfig, new: ShardConfig) -> None:

@@ -35,14 +35,26 @@ class RunningChange:
         self._state = state
         self._change = state.running
         self._asked: set[int] = set()
+        self._created: set[int] = set()
+        """The shards of `expect_installs`. They have no source."""
         self._turn = trio.Lock()
 
     def expect_installs(self, shards: Iterable[int]) -> None:
-        """Make the next `record_install` record these shards too, in the same write.
+        """Make the next `record_install` record these shards too, which are created empty, in the same write.
 
         Each must have been probed. Otherwise a cancel might wait forever for a group that refuses the shard.
         """
-        self._asked.update(shards)
+        self._created.update(shards)
+        self._asked |= self._created
+
+    async def given_up(self) -> frozenset[int]:
+        """Read which shards any controller has given up at their targets in this change."""
+        return await self._records.given_up(self._change.config.num)
+
+    async def record_given_up(self, shards: set[int]) -> None:
+        """Store that these shards return to their sources, although their targets may have accepted writes."""
+        if shards:
+            await self._records.add_given_up(self._change.config.num, shards)
 
     async def _read(self) -> None:
         """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled
@@ -76,7 +88,12 @@ class RunningChange:
         """Store that an INSTALL may be sent, or raise as `_read` does. Calls that arrive during a write share the next
         write."""
         self._asked.add(shard)
+        is_repeat = shard in self._change.installs and shard not in self._created
         async with self._turn:
+            # The change may have been cancelled since that was recorded. The summary may then have the floor that was
+            # meant for the source alone, and both groups would give out the same versions.
+            if is_repeat:
+                await self._read()
             while shard not in self._change.installs:
                 change = self._change._replace(installs=self._change.installs | self._asked)
                 if version := await self._records.try_put(

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from shardkv.config import MAX_CONFIG_NUM
-from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, CancelMode, CleanupTask
+from shardkv.ctrler.config_store import NEXT_CHANGE_KEY, CancelMode, CleanupTask, config_key
 from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restore_in_progress
-from shardkv.ctrler.rebuild import WAIT_FOR_MORE_GROUPS_S, OwnerUnknown, Rebuild, decide_owners
+from shardkv.ctrler.rebuild import WAIT_FOR_MORE_GROUPS_S, OwnerUnknown, Rebuild, decide_owners, fetch_shard_listing
 from shardkv.ctrler.recovery import (
     forward_command_to_group,
     recorded_recoveries,
@@ -35,6 +35,7 @@ from shardkv.wire.protocol import (
     Method,
     Put,
     RaiseFloor,
+    Revoke,
     encode_command,
 )
 from shardkv.wire.replies import ListedShard, ShardListing
@@ -318,7 +319,8 @@ async def test_a_shard_that_a_retired_target_may_have_served_goes_back_with_high
     controller = await interrupted_move(rig, step, 1, 2)
     await give_up(controller, 2, arrived=arrived)
     await controller.init_controller()
-    assert ((await rig.config()).shards[0], rig[1].got(RaiseFloor)) == (owner, [(counter_base_of_config(2), 0)] * skips)
+    floors = [(counter_base_of_config(2), 0)] * len(rig[1].got(Keep)) if skips else []
+    assert ((await rig.config()).shards[0], rig[1].got(RaiseFloor), bool(floors)) == (owner, floors, skips)
 
 
 @on_fakes
@@ -339,46 +341,125 @@ async def test_versions_are_not_raised_while_the_target_may_answer_or_if_the_sou
 async def test_such_a_shard_stays_frozen_until_its_source_has_raised_the_versions(rig, trouble):
     controller = await interrupted_move(rig, Install, 1, 2)
     await give_up(controller, 2)
-    rig[1].before(RaiseFloor, trouble, trouble)
-    job = await rig.begin(controller.init_controller, wait_s=1.5)
-    assert [(one.step, one.gid) for one in (await controller.status()).steps] == [("keep", 1)]
-    assert rig[1].shards("frozen") == [0]
-    await job.end()
+    rig[1].before(RaiseFloor, trouble, trouble, trouble)
+    await controller.init_controller()
+    assert (rig[1].shards("frozen"), rig[1].got(Keep)) == ([0], [])
+    assert await rig.controller().cleaner.clean()
     assert rig[1].shards() == [0, 2]
 
 
-@pytest.mark.parametrize("is_retired", [False, True])
-@pytest.mark.parametrize("trouble", ["none", "the source is down", "the cleanup sends the keep"])
-@on_fakes
-async def test_an_accepted_loss_gives_out_no_version_twice(rig, trouble, is_retired):
+async def accepted_loss(rig):
+    """Cancel a move whose target has accepted a write, and is down. Return the controller, the key and its version."""
     controller = await interrupted_move(rig, Install, 1, 2)
     (key,) = rig[2].fill(0)
-    _, lost_version = rig[2].box.do(Put(key, b"lost"))
-    rig[2].down, rig[1].down = True, trouble == "the source is down"
-    if trouble == "the cleanup sends the keep":
-        rig[1].before(Keep, silence, silence)
+    _, version = rig[2].box.do(Put(key, b"lost"))
+    rig[2].down = True
+    await controller.cancel(CancelMode.ACCEPT_LOSS)
+    return controller, key, version
+
+
+def next_version(group, key):
+    code, version = group.box.do(Put(key, b"new"))
+    assert code == Code.OK
+    return version
+
+
+@pytest.mark.parametrize("is_retired", [False, True])
+@pytest.mark.parametrize("trouble", ["none", "is down", "has empty disks", "gets its disks back after the floor"])
+@on_fakes
+async def test_an_accepted_loss_gives_out_no_version_twice(rig, trouble, is_retired):
+    controller, key, lost_version = await accepted_loss(rig)
+    disks, rig[1].down = rig[1].box, trouble == "is down"
+    if "disks" in trouble:
+        rig[1].wipe()
+    if "back" in trouble:
+        rig[1].after(RaiseFloor, lambda: setattr(rig[1], "box", disks))
     if is_retired:
         await give_up(controller, 2)
-    await controller.cancel(CancelMode.ACCEPT_LOSS)
-    job = await rig.begin(controller.init_controller, wait_s=60)
-    assert (await rig.config()).num == (1 if rig[1].down else 2)
-    rig[1].down = False
-    await job.end(60)
-    await controller.cleaner.clean()
-    code, version = rig[1].box.do(Put(key, b"new"))
-    assert code == Code.OK and version > lost_version
+    await controller.init_controller()
+    rig[1].box, rig[1].down = disks, False
+    await rig.controller().cleaner.clean()
+    assert next_version(rig[1], key) > lost_version
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+@on_fakes
+async def test_the_next_leader_raises_the_versions_although_the_target_answers_it(rig, is_revoked):
+    controller, key, lost_version = await accepted_loss(rig)
+    controller.records.store.after(config_key(2), trio.sleep_forever)
+    await (await rig.begin(controller.init_controller, wait_s=7)).kill()
+    rig[2].down = False
+    if is_revoked:
+        rig[2].box.do(Revoke(0, 2))
+    versions = []
+    rig[1].after(Keep, lambda: versions.append(next_version(rig[1], key)))
+    await rig.controller().init_controller()
+    assert versions[0] > lost_version
 
 
 @on_fakes
-async def test_an_accepted_loss_stops_waiting_for_a_source_that_is_given_up(rig):
-    controller = await interrupted_move(rig, Install, 1, 2)
+async def test_the_copy_of_a_source_does_not_look_newer_if_the_target_keeps_the_shard_after_all(rig):
+    controller, _, _ = await accepted_loss(rig)
+    controller.records.store.before(config_key(2), trio.sleep_forever)
+    await (await rig.begin(controller.init_controller, wait_s=7)).kill()
+    rig[1].down, rig[2].down = True, False
+    await rig.controller().init_controller()
+    rig[1].down = False
+    old, new = [(await fetch_shard_listing(rig.group_of(gid))).shards[0] for gid in (1, 2)]
+    assert (await rig.config()).shards[0] == 2 and old.changes < new.changes
+
+
+@on_fakes
+async def test_an_old_leader_does_not_copy_the_floor_to_the_target(rig):
+    controller = await rig.cluster(1, 2)
+    rig[2].before(Install, trio.sleep_forever)
+    await (await rig.begin(controller.move, 0, 2)).kill()
+    is_raised = trio.Event()
+    rig[1].before(Freeze, is_raised.wait)
+    await rig.begin(rig.controller().init_controller)
+    rig[2].down = True
+    await controller.cancel(CancelMode.ACCEPT_LOSS)
+
+    async def let_the_old_leader_run():
+        rig[2].down = False
+        is_raised.set()
+        await trio.sleep(0.5)
+
+    rig[1].after(RaiseFloor, let_the_old_leader_run)
+    await controller.init_controller()
+    assert not any(install.summary.floor for install in rig[2].got(Install))
+
+
+@on_fakes
+async def test_a_silent_source_holds_up_neither_an_accepted_loss_nor_another_source(rig):
+    rig.shards = 6
+    controller = await rig.cluster(1, 3)
+    rig[2].after(Install, trio.sleep_forever, trio.sleep_forever)
+    await (await rig.begin(controller.join, at(2))).kill()
+    assert rig[1].shards("frozen") and rig[3].shards("frozen")
     rig[1].down = rig[2].down = True
     await controller.cancel(CancelMode.ACCEPT_LOSS)
-    job = await rig.begin(controller.init_controller, wait_s=6)
-    assert [(one.step, one.gid) for one in (await controller.status()).steps] == [("keep", 1)]
-    await give_up(controller, 1)
-    await job.end(60)
-    assert (await rig.config()).num == 2
+    await controller.init_controller()
+    assert (await rig.config()).num == 2 and not rig[3].shards("frozen")
+
+
+@on_fakes
+async def test_an_accepted_loss_needs_no_floor_from_a_source_that_is_given_up_later(rig):
+    controller, _, _ = await accepted_loss(rig)
+    rig[1].down = True
+    await controller.init_controller()
+    await give_up(controller, 1, 2)
+    assert await controller.cleaner.clean()
+
+
+@pytest.mark.parametrize("level", range(1, HIGHEST_LEVEL + 1))
+@on_fakes
+async def test_an_accepted_loss_ends_at_each_level(rig, level):
+    rig.solo.level = level
+    controller, key, lost_version = await accepted_loss(rig)
+    await controller.init_controller()
+    assert await rig.owners() == (1, 2, 1, 2)
+    assert next_version(rig[1], key) > lost_version or level < features.VERSION_FLOORS
 
 
 @pytest.mark.parametrize("step", [Freeze, Install])

@@ -353,8 +353,7 @@ def cancel(
 
     Shards that have not moved yet stay at their old group. Shards that the new group already serves stay there. If a
     group does not answer, it is not known whether it serves a shard, and the change waits for it. If the group never
-    comes back, --accept-loss ends the change. Writes that only this group had are lost, so stop its peers first. The
-    old group must answer, because it has to skip the versions of those writes.
+    comes back, --accept-loss ends the change. Writes that only this group had are lost, so stop its peers first.
 
     An unfinished recovery can be cancelled at every stage. Its groups stay retired, and wait for another recovery.
 
@@ -396,10 +395,9 @@ def cancel(
         click.echo(f"change {num} is cancelled, and waits:")
         for shard, step, gid, _ in found["steps"]:
             click.echo(f"  shard {shard}: {step} at group {gid}")
-        # An accepted loss ends the wait for a target, but not that for a source.
-        waits_for_source = accept_loss or any(step == "keep" for _, step, _, _ in found["steps"])
-        way = "shardkv recover GID" if waits_for_source else "shardkv ctrl cancel --accept-loss"
-        click.echo(add_dir_to_suggested_commands(f"if such a group never comes back: `{way}`"))
+        click.echo(
+            add_dir_to_suggested_commands("if such a group never comes back: `shardkv ctrl cancel --accept-loss`")
+        )
 
 
 def _parse_request_id(text: str | None) -> bytes | None:

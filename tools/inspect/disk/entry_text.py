@@ -443,6 +443,9 @@ class _ControllerRecordFormatter:
             source = self._first.unpack_restore_in_progress(value)[0]
             return f"a restore begins: {escape_unprintable(source)}"
         # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
+        if kind == "given-up":
+            shards = format_noun_with_numbers("shard", store.unpack_given_up(value))
+            return f"change {int(rest)} gives up the target's writes to {shards}"
         if kind == "config":
             return f"change {store.unpack_past_config(value).config.num} recorded in the history"
         if kind == "request":

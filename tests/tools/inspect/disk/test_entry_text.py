@@ -64,6 +64,7 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
         "change 2: too late, another write of next was first": following(2, 3),
         "change 2: shard 3 may now be installed": following(3, 1, 3),
         "change 2 cancelled": following(4, 1, 3, cancelled=CancelMode.YES),
+        "change 2 gives up the target's writes to shard 3": p.Put(b"given-up/02", records.pack_given_up([3]), 0),
         "change 2: request ab failed: no": p.Put(b"request/ab", records.pack_outcome(ChangeOutcome(2, "no")), 0),
         "put next = damaged": p.Put(b"next", b"damaged"),
     }
@@ -73,7 +74,7 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
     shown = [line.split(None, 3)[3] for line in lines("log", directory, "--from", 2)]
     assert shown == list(steps)
     assert lines("log", directory, "--from", 6, "--to", 6)[0].endswith("change 2: shard 3 may now be installed")
-    assert len(lines("log", directory, "--kind", "change")) == 7
+    assert len(lines("log", directory, "--kind", "change")) == 8
 
 
 @pytest.mark.parametrize(
