@@ -166,6 +166,7 @@ def _control(run: Runner) -> None:
     run("ctrl forget 2 --json")
     request = run("ctrl history --json")[-1]["request"]
     run(f"ctrl request {request} --json")
+    run(f"ctrl cancel {request}", "too late")
     run("ctrl status --json")
     run("upgrade --json")
     run("status --json")

@@ -25,7 +25,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands
 from shardkv.tools.cli.rebuild import rebuild, renew
-from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
@@ -38,6 +38,8 @@ T = TypeVar("T")
 
 CHANGE_DEADLINE_S = 60.0
 QUERY_DEADLINE_S = 10.0
+CANCEL_DEADLINE_S = 20.0
+"""How long `ctrl cancel` waits by default. A change with a silent source ends by itself after about half of that."""
 SLOW_GROUP_WARNING_S = 2.0
 """How long a group may take for a step of a change, other than "copy" and "recover", before the command warns that it
 is waiting for that group."""
@@ -361,6 +363,7 @@ def cancel(
     Examples: shardkv ctrl cancel
               shardkv ctrl cancel 8f0c5a1de2b34c7796a0e1d2c3b4a596
     --json: num of the change (0 if it had not begun), over, too_late (it was carried out).
+    Exit codes: 1 it was too late, 4 the change is cancelled but has not ended yet.
     """
 
     async def work(client: ControllerClient) -> tuple[int, dict[str, Any], bool]:
@@ -369,7 +372,7 @@ def cancel(
         limit = deadline or QUERY_DEADLINE_S
         num = await client.cancel(_parse_request_id(request), accept_loss=accept_loss, deadline_s=limit)
         found = await client.status(deadline_s=limit)
-        with trio.move_on_after(limit):
+        with trio.move_on_after(deadline or CANCEL_DEADLINE_S):
             while num and found["current"] < num:
                 await trio.sleep(0.1)
                 found = await client.status(deadline_s=limit)
@@ -395,9 +398,12 @@ def cancel(
         click.echo(f"change {num} is cancelled, and waits:")
         for shard, step, gid, _ in found["steps"]:
             click.echo(f"  shard {shard}: {step} at group {gid}")
-        click.echo(
-            add_dir_to_suggested_commands("if such a group never comes back: `shardkv ctrl cancel --accept-loss`")
-        )
+        # Only the wait for a target can be endless. That for a source ends by itself.
+        if not accept_loss and any(step == "withdraw" for _, step, _, _ in found["steps"]):
+            way = "if the group of a withdraw never comes back: `shardkv ctrl cancel --accept-loss`"
+            click.echo(add_dir_to_suggested_commands(way))
+    if too_late or not over:
+        sys.exit(EXIT_NEGATIVE if too_late else EXIT_OUTCOME_UNKNOWN)
 
 
 def _parse_request_id(text: str | None) -> bytes | None:

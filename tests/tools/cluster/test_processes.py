@@ -276,7 +276,7 @@ async def test_a_cancel_that_comes_too_late_says_so(tmp_path: Path) -> None:
         (first,) = await ControllerClient(rpc, list(cluster.addresses(0).values())).history(1, 1)
         words = ("ctrl", "cancel", first.request.hex(), "--dir", str(tmp_path / "c"))
         done = await trio.to_thread.run_sync(CliRunner().invoke, cli, words)
-    assert done.output == "too late: change 1 was carried out\n"
+    assert (done.exit_code, done.output) == (1, "too late: change 1 was carried out\n")
 
 
 @pytest.mark.slow
