@@ -9,7 +9,9 @@ A key or value that is not UTF-8 is in `key_base64` or `value_base64` instead. `
 from __future__ import annotations
 
 import json
+import re
 from binascii import a2b_base64, b2a_base64
+from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from shardkv.user_files import BadText, without_secrets
@@ -19,15 +21,22 @@ class UndoCondition(NamedTuple):
     """What an accident has left under a key. A load writes the row only while the key is still like that.
 
     `if_version` is the version of the bad value, or 0 if the accident deleted the key. `if_expires_ms` is the wall time
-    at which the bad value expires, or None. From then on, a missing key is what the accident has left.
+    at which the bad value expires, or None. From then on, a missing key is what the accident has left. `if_hash` is
+    the `value_hash` of the bad value, if there is one: in another store, an unrelated value may have the same version.
     """
 
     if_version: int
     if_expires_ms: int | None = None
+    if_hash: str | None = None
 
-    def json_fields(self) -> dict[str, int]:
+    def json_fields(self) -> dict[str, int | str]:
         """Return the fields that add this condition to a row."""
-        return {name: number for name, number in self._asdict().items() if number is not None}
+        return {name: field for name, field in self._asdict().items() if field is not None}
+
+
+def value_hash(value: bytes) -> str:
+    """Return the hash of `value` for an `UndoCondition`: BLAKE2b with 8 bytes, in hex."""
+    return blake2b(value, digest_size=8).hexdigest()
 
 
 ParsedRow = tuple[bytes, bytes, int | None, UndoCondition | None]
@@ -93,7 +102,7 @@ def _parse_row_fields(pairs: Any) -> ParsedRow:
     if not _ROW_FIELDS.issuperset(row):
         raise BadText(_unknown_field_message(row))
     expires_ms = _time_field(row, "expires_ms") if "expires_ms" in row else None
-    condition = _condition(row) if "if_version" in row or "if_expires_ms" in row else None
+    condition = None if row.keys().isdisjoint(UndoCondition._fields) else _condition(row)
     return _field_bytes(row, "key", "key_base64"), _field_bytes(row, "value", "value_base64"), expires_ms, condition
 
 
@@ -111,7 +120,10 @@ def _condition(row: dict[str, Any]) -> UndoCondition:
     # A float may have been rounded to the version of a newer value.
     if type(version) is not int or not 0 <= version < 1 << 63:
         raise BadText("if_version must be a version, or 0 for a missing key")
-    return UndoCondition(version, _time_field(row, "if_expires_ms"))
+    digest = row.get("if_hash")
+    if digest is not None and not (type(digest) is str and re.fullmatch("[0-9a-f]{16}", digest)):
+        raise BadText("if_hash must be 16 hex digits, as `shardkv inspect undo` writes them")
+    return UndoCondition(version, _time_field(row, "if_expires_ms"), digest)
 
 
 def from_base64(name: str, text: str) -> bytes:

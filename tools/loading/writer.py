@@ -15,7 +15,7 @@ from shardkv.client import many
 from shardkv.client.api import Client
 from shardkv.client.expiry_scan import CLOCK_TOLERANCE_MS
 from shardkv.errors import KvError, Maybe, NoKey
-from shardkv.tools.common.json_rows import UndoCondition
+from shardkv.tools.common.json_rows import UndoCondition, value_hash
 from shardkv.tools.loading.preview import KEYS_PER_READ, Preview
 from shardkv.tools.loading.rows import InputRow
 from shardkv.wire.limits import MAX_TTL_MS
@@ -125,7 +125,7 @@ class Writer:
                 if version and self.keep_existing:
                     self.counts.existing += 1
                 # A key that is missing again after a failed check was created and deleted meanwhile.
-                elif condition and _holds(condition, version, now_ms) and refused.get(key) != version:
+                elif condition and _holds(condition, stored, now_ms) and refused.get(key) != version:
                     versions[key] = version
                 elif isinstance(stored, Versioned) and stored.value == value:
                     self.counts.identical += 1
@@ -165,12 +165,13 @@ class Writer:
         return failed
 
 
-def _holds(condition: UndoCondition, version: int, now_ms: int) -> bool:
-    """Return whether a key that has `version` at the time `now_ms` is as the accident left it."""
+def _holds(condition: UndoCondition, stored: Versioned | NoKey, now_ms: int) -> bool:
+    """Return whether a key that was read as `stored` at the time `now_ms` is as the accident left it."""
+    if isinstance(stored, Versioned):
+        return stored.version == condition.if_version and condition.if_hash in (None, value_hash(stored.value))
     ends_ms = condition.if_expires_ms
     # The store's clock may be a little ahead. Before that time, a key is missing only if somebody has removed it.
-    has_expired = version == 0 and ends_ms is not None and ends_ms <= now_ms + CLOCK_TOLERANCE_MS
-    return version == condition.if_version or has_expired
+    return condition.if_version == 0 or (ends_ms is not None and ends_ms <= now_ms + CLOCK_TOLERANCE_MS)
 
 
 def _uniform_parts(rows: list[InputRow]) -> Iterator[list[InputRow]]:

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.main import cli
-from shardkv.tools.common.json_rows import UndoCondition, json_row
+from shardkv.tools.common.json_rows import UndoCondition, json_row, value_hash
 from shardkv.tools.loading import writer
 from shardkv.tools.loading.writer import LoadRowCounts, Writer
 
@@ -88,6 +88,15 @@ def test_an_expiry_that_the_accident_has_set_is_removed_although_the_value_is_th
     assert load(code=0).stdout == "1 row written\n"
     with shardkv.open_sync("store") as kv:
         assert kv.ttl("a") is None
+
+
+def test_an_unrelated_value_with_the_version_of_the_bad_one_is_left_alone():
+    with shardkv.open_sync("store") as kv:
+        versions = {key: kv.put(key, key.encode()) for key in ("bad", "unrelated")}
+    bad = value_hash(b"bad")
+    Path("undo.jsonl").write_text("".join(line(key, UndoCondition(versions[key], None, bad)) for key in versions))
+    assert left_alone(load(code=1)) == ["unrelated"]
+    assert stored() == {"bad": b"good", "unrelated": b"unrelated"}
 
 
 async def test_rows_with_and_without_conditions_count_in_order():

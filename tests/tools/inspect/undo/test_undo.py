@@ -23,7 +23,7 @@ from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect import undo_commands
 from shardkv.tools.cli.main import cli
 from shardkv.tools.common import output_file
-from shardkv.tools.common.json_rows import UndoCondition, parse_row
+from shardkv.tools.common.json_rows import UndoCondition, parse_row, value_hash
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.loading.writer import Writer
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
@@ -297,8 +297,13 @@ def test_an_old_expiry_is_kept_and_an_expired_value_is_named(tmp_path) -> None:
     _, _, long, *bad = names(folder)
     found = undone(folder, *bad)
     assert found.rows == [
-        (b"a0", b"good", None, UndoCondition(1, RunName.parse(bad[-1]).first_ms + 100)),
-        (b"long", b"good", RunName.parse(long).first_ms + 2 * HOUR_S * 1000, UndoCondition(2)),
+        (b"a0", b"good", None, UndoCondition(1, RunName.parse(bad[-1]).first_ms + 100, value_hash(b"good"))),
+        (
+            b"long",
+            b"good",
+            RunName.parse(long).first_ms + 2 * HOUR_S * 1000,
+            UndoCondition(2, None, value_hash(b"bad")),
+        ),
     ]
     assert found.having("expired") == {"brief"}
 
