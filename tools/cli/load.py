@@ -138,7 +138,7 @@ def load(
     else:
         print_write_result(as_json, asdict(counts), _summary(counts))
     if counts.changed:
-        way = "if this is another or a recovered cluster, add --unconditional"
+        way = "--unconditional overwrites what was written since, and is meant for another or a recovered cluster"
         fail(f"the undo leaves {pluralize(counts.changed, 'changed key')} alone: {way}", EXIT_NEGATIVE)
 
 

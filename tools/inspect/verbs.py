@@ -107,7 +107,7 @@ VERBS = {
     "group_at": QuerySpec("queries.state_at_time:group_at", over_network=False),
     "export": QuerySpec("copies.export:export_peer", over_network=False, writes=True),
     "import": QuerySpec("copies.export:restore_peer", over_network=False, writes=True),
-    "move": QuerySpec("copies.export:import_peer", over_network=False, writes=True),
+    "move": QuerySpec("copies.export:move_peer", over_network=False, writes=True),
     "copy": QuerySpec("copies.export:copy_peer", over_network=False, writes=True),
     "repair": QuerySpec("copies.repair:repair_peer", over_network=False, writes=True),
     "probe": QuerySpec("disk.peer_directory:probe_records", over_network=False),

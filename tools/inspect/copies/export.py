@@ -464,9 +464,8 @@ def restore_peer(file: Path, directory: Path) -> Row:
     if _is_first_release_export(file):
         warning = f"{file} {NO_KEY_VERSION_FLOOR_WARNING}"
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
-    if not any(stamp.cluster):  # a folder of `shardkv.open` has a cluster id of zeros
-        imported = import_peer(file, directory, admit=_raise_floor_of_store)
-        return {**imported, "cluster": stamp.cluster.hex(), "warning": ""}
+    if not any(stamp.cluster):  # a folder of `shardkv.open` has no cluster to leave
+        return {**move_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": ""}
     folder = directory.parent
     name = peer_name(stamp.gid, stamp.peer)
     # `shardkv up` finds a peer's directory by that name.
@@ -493,6 +492,18 @@ def restore_peer(file: Path, directory: Path) -> Row:
         "cluster": manifest.cluster.hex(),
         "warning": "" if has_floor else f"{file} {NO_KEY_VERSION_FLOOR_WARNING}",
     }
+
+
+def move_peer(file: Path, directory: Path) -> Row:
+    """Create `directory` from the export `file`, as the same peer of the same cluster. Returns and raises as
+    `import_peer` does. A folder of `shardkv.open` gets the version floor of a restore: it has no other peers that would
+    bring it up to date."""
+    with _open_export(file) as stream:
+        stamp = ExportReader(stream, str(file)).stamps[0]
+    # A folder of `shardkv.open` has a cluster id of zeros.
+    if any(stamp.cluster) or _is_first_release_export(file):
+        return import_peer(file, directory)
+    return import_peer(file, directory, admit=_raise_floor_of_store)
 
 
 def _raise_floor_of_store(made: Path) -> None:
