@@ -300,6 +300,27 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
         assert "nothing is overwritten" in await do("restore", file, "--dir", folder, code=2)
 
 
+async def test_controllers_that_were_exported_at_different_indexes_agree_without_their_tokens(tmp_path):
+    async with ProcessCluster(tmp_path / "old", **{**SMALL, "ctrl_peers": 3}) as old:
+        for peer in range(3):
+            await do("token", "add", f"shop{peer}", "--dir", old.folder)
+            await do("inspect", "export", old.folder / f"server-0-{peer}", tmp_path / f"server-0-{peer}")
+        for name in ("server-1-0", "server-2-0"):
+            await do("inspect", "export", old.folder / name, tmp_path / name)
+    async with ended(tmp_path / "new") as new:
+        for file in sorted(tmp_path.glob("server-*")):
+            await do("inspect", "import", file, new.folder / file.name)
+        await new.up(Layout())
+        assert not await do("token", "list", "--dir", new.folder)
+        await do("token", "add", "shop0", "--dir", new.folder)
+        await new.down()
+    assert not list(new.folder.glob("server-0-*/state.damaged"))
+    controllers = [new.folder / f"server-0-{peer}" for peer in range(3)]
+    index = min([(await do("inspect", "info", one, "--json"))["applied"][1] for one in controllers])
+    states = [await do("inspect", "replay", one, "--to-index", index, "--json") for one in controllers]
+    assert len({state["state_hash"] for state in states}) == 1
+
+
 async def test_only_exports_that_fit_together_are_imported_and_each_import_has_its_own_floor(tmp_path, monkeypatch):
     names = [f"server-{gid}-0" for gid in range(3)]
     async with ProcessCluster(tmp_path / "old", **SMALL) as old, old.client() as kv:

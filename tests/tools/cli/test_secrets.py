@@ -29,6 +29,8 @@ from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.copies.export import BadFile, ExportReader
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.verify import verify_peer
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.user_files import without_secrets
 from tests.support.cluster_files import run_command, running_controller
@@ -139,7 +141,13 @@ def test_an_import_says_which_tokens_work(stopped, tmp_path):
     new = run_command("inspect", "import", tmp_path / "file", tmp_path / "new/server-0-0", "--json")
     assert json.loads(new.stdout)["records"] and "TLS of the new cluster is off" in new.stderr
     moved = run_command("inspect", "import", tmp_path / "file", tmp_path / "moved", "--same-cluster")
-    assert "old tokens left out: 1" in new.stderr and "removed since: leaver (admin). " in moved.stderr
+    assert "No other token was taken over" in new.stderr and "removed since: leaver (admin). " in moved.stderr
+    for copy, has_it in (("new/server-0-0", False), ("moved", True)):
+        assert not verify_peer(tmp_path / copy).findings
+        with open_peer(tmp_path / copy) as peer, peer.view() as view:
+            payloads = [payload for _, payload in view.state.scan("rows")]
+            payloads += [payload for _, payload in view.log.scan("entries")] if view.log else []
+        assert any(stopped.token.verifier in payload for payload in payloads) == has_it
 
 
 @pytest.mark.parametrize(

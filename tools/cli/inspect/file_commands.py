@@ -61,8 +61,8 @@ def import_(file: Path, directory: Path, same_cluster: bool, as_json: bool) -> N
 
     DIR is FOLDER/server-GROUP-NUMBER, with the numbers of the exported peer. Import every peer of the cluster into
     one FOLDER, the controllers (server-0-...) first. Then `shardkv up --dir FOLDER` runs them. Exports that do not
-    fit together are refused. The next version of each key jumps, as after `shardkv restore`. That `up` revokes
-    the old tokens; --same-cluster keeps them.
+    fit together are refused. The next version of each key jumps, as after `shardkv restore`. The old tokens
+    are left out; --same-cluster keeps them.
 
     \b
     Example: shardkv inspect import server-0-0.skv restored/server-0-0

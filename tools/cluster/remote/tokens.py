@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -17,9 +16,6 @@ from shardkv.tools.cluster.remote.peer_calls import PeerRow, controller_client, 
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.common.failure import warn
 from shardkv.tools.common.words import join_words
-
-if TYPE_CHECKING:
-    from shardkv.ctrler.records import Records
 
 ASK_AGAIN_S = 0.1
 
@@ -66,20 +62,6 @@ async def wait_until_peers_know_tokens(rpc: RpcClient, manifest: Manifest, names
         await _wait_for_current_list(rpc, controllers, waiting, skips_silent=True)
     if waiting:
         warn(f"{', '.join(waiting)} may not know the tokens yet, and would refuse them until the controllers answer")
-
-
-async def revoke_all_tokens(rpc: RpcClient, manifest: Manifest, records: Records) -> None:
-    """Revoke all tokens in the controllers' `records`, and wait until the peers that answer know that. There is no
-    deadline. Raises `Unavailable` and `Refused`."""
-    from shardkv.ctrler.tokens import change_tokens, read_tokens
-
-    controllers = controller_client(rpc, manifest.controllers)
-    while True:
-        if await read_tokens(records):
-            await change_tokens(records, dict.clear)
-        await _wait_for_current_list(rpc, controllers, manifest.addresses(), skips_silent=True)
-        if not await read_tokens(records):  # until now, an old admin token could make another one
-            return
 
 
 async def revoke_token(cluster: RunningCluster, name: str, deadline_s: float) -> tuple[bool, str]:

@@ -4,5 +4,6 @@ The modules run in the process that reads:
 
     export              saves a peer to a file, imports such a file, and copies a peer
     import_consistency  checks that imported peers fit together
+    old_tokens          takes the access tokens out of an imported controller
     repair              copies what is readable of a damaged peer to a new directory
 """

@@ -11,7 +11,8 @@ An export is one file, written and read as a stream. docs/reference/disk-format.
 cluster id and free ports of this machine, and the others add their groups. The old cluster and the new one can run
 side by side: servers refuse callers from another cluster (`shardkv.raftlog.net.frames`), and controllers ignore the
 addresses that their state has from another one. From level 4 on, the exports must fit together (`import_consistency`),
-and the first `up` gives the shards a floor of versions (`shardkv.tools.cluster.old_keys`).
+and the first `up` gives the shards a floor of versions (`shardkv.tools.cluster.old_keys`). The controllers lose
+their access tokens (`old_tokens`).
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluste
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.common.output_file import publish_new_file
 from shardkv.tools.inspect.copies.import_consistency import compare_imported_peers
+from shardkv.tools.inspect.copies.old_tokens import drop_tokens
 from shardkv.tools.inspect.disk.peer_directory import (
     NothingToRead,
     OpenPeer,
@@ -478,12 +480,14 @@ def restore_peer(file: Path, directory: Path) -> Row:
         _check_stopped(folder, manifest)
 
     def admit(made: Path) -> None:
-        """Write the manifest before the peer gets its name.
+        """Drop the old tokens and write the manifest before the peer gets its name.
 
-        After a crash, no peer may be there that `up` would start without its floor.
+        After a crash, no peer may be there that `up` would start with those tokens, or without its floor.
         """
         with open_peer(made) as peer, peer.view() as view:
             new = _manifest_with_peer(manifest, folder, peer, view)
+        if not stamp.gid:
+            drop_tokens(made, peer.stamps)
         write_manifest(folder, _manifest_after_import_check(file, new, stamp, made) if has_floor else new)
 
     imported = import_peer(file, directory, manifest.cluster, admit)

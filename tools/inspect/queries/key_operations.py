@@ -214,14 +214,10 @@ def describe_access(directory: Path, same_cluster: bool) -> Row:
     with open_peer(directory) as peer:
         if not peer.is_controller or not peer.stamp.incarnation:  # a folder has no tokens
             return {"lines": []}
-        kept = _last_grants(peer)
-    if same_cluster:
-        text = restored_tokens_text(kept)
-        return {"lines": [f"{text} (unless other controllers have a newer log)"] if text else []}
-    manifest = need_manifest(directory.parent)
-    if manifest.origin.kind == "import":  # the first `up` revokes them
-        return {"lines": token_and_tls_notice_lines(directory.parent, manifest, left_out=len(kept or ()))}
-    return {"lines": token_and_tls_notice_lines(directory.parent, manifest, kept)}
+        if not same_cluster:
+            return {"lines": token_and_tls_notice_lines(directory.parent, need_manifest(directory.parent))}
+        text = restored_tokens_text(_last_grants(peer))
+    return {"lines": [f"{text} (unless other controllers have a newer log)"] if text else []}
 
 
 def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
