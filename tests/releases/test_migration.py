@@ -136,6 +136,13 @@ def test_a_move_that_is_only_in_the_logs_is_migrated(cases, name):
 
 
 @pytest.mark.medium
+def test_an_ignore_file_of_the_user_is_extended(top):
+    (file := top / "cluster/.gitignore").write_text("*.pyc\n")
+    call("upgrade", "--dir", file.parent)
+    assert {"*.pyc", "/admin.token"} < set(file.read_text().splitlines())
+
+
+@pytest.mark.medium
 def test_the_original_is_kept_and_secrets_are_private(top):
     folder = top / "cluster"
     before = contents(folder)

@@ -36,6 +36,7 @@ from shardkv.raftlog.net.address import address_text
 from shardkv.shell import command
 from shardkv.store.directory import OWNER_FILE, chown_new_paths_like_parent, sync_directory, sync_file
 from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
+from shardkv.tools.cluster.files.claim import GITIGNORE_FILE, ignore_in_git
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
@@ -247,6 +248,8 @@ def _roll_back(folder: Path) -> None:
 
 def _install_migrated_data(folder: Path) -> list[str]:
     work = folder / MIGRATION_WORK_DIR_NAME
+    ignore_in_git(folder)
+    (work / "new" / GITIGNORE_FILE).unlink(missing_ok=True)  # it would replace the user's
     _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == MANIFEST_FILE, path.is_file())), folder)
     lines = (work / "result").read_text(encoding="utf-8").splitlines()
     shutil.rmtree(work)

@@ -158,11 +158,25 @@ def test_git_sees_nothing_of_a_cluster_and_all_files_of_the_user(tmp_path):
     assert git("status", "--porcelain") == "?? mine\n"
 
 
-@pytest.mark.parametrize("text", ["*.pyc\n", "cluster.secret\n", "# ignore * later\n"])
-def test_an_ignore_file_of_the_user_stays_and_gets_a_word(tmp_path, capsys, text):
+@pytest.mark.parametrize(
+    "text", [b"", b"*.pyc", b"cluster.secret\n", b"# caf\xe9 *\r\n", b"*.*\n!*.token\n!.gitignore\n", b" *\n"]
+)
+def test_an_ignore_file_of_the_user_gets_the_patterns_once(tmp_path, capsys, text):
+    (file := tmp_path / ".gitignore").write_bytes(text)
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+    prepare_cluster(tmp_path)
+    assert subprocess.check_output(["git", "status", "--porcelain"], cwd=tmp_path) == b"?? .gitignore\n"
+    assert file.read_bytes().startswith(text) and set(text.splitlines()) < set(file.read_bytes().splitlines())
+    file.write_bytes(text)
+    prepare_cluster(tmp_path)
+    assert file.read_bytes() == text and not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("text", ["*\n", "*.secret\n/admin.token\n**/*.key\nserver-*"])
+def test_an_ignore_file_that_covers_the_secrets_stays(tmp_path, text):
     (tmp_path / ".gitignore").write_text(text)
     prepare_cluster(tmp_path)
-    assert (tmp_path / ".gitignore").read_text() == text and "cluster.secret" in capsys.readouterr().err
+    assert (tmp_path / ".gitignore").read_text() == text
 
 
 def test_a_new_cluster_does_not_take_the_token_in_the_variable(tmp_path, monkeypatch, capsys):

@@ -19,7 +19,7 @@ from shardkv.places import (
     TOKEN_FILE,
 )
 from shardkv.raftlog.net.access import Token
-from shardkv.store.directory import DATA_FILE, list_non_ignored_names, wrong_owner_hint
+from shardkv.store.directory import DATA_FILE, list_non_ignored_names, sync_file, wrong_owner_hint
 from shardkv.tools.cluster.files.toml_file import SettingsError, as_settings_errors, write_durably
 from shardkv.tools.common.failure import warn
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
@@ -88,22 +88,28 @@ def non_cluster_file_names(folder: Path) -> list[str]:
     return [name for name in names if not any(fnmatchcase(name, pattern) for pattern in (*CLUSTER_FILE_PATTERNS, ".*"))]
 
 
-def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:
-    """Keep the cluster's files out of git. They are named one by one: the folder may have the user's files, too. An
-    ignore file of the user's is not changed."""
+def ignore_in_git(folder: Path) -> None:
+    """Keep the cluster's files out of git. They are named one by one: the folder may have the user's files, too. If the
+    user has an ignore file there that does not cover the secrets, the patterns are appended to it."""
     path = folder / GITIGNORE_FILE
-    if not path.exists():
-        names = dict.fromkeys((*CLUSTER_FILE_PATTERNS, *SECRET_COPY_PATTERNS))
-        lines = ["# Written by shardkv: the data and the secrets of a cluster.", *(f"/{name}" for name in names)]
-        write_durably(path, "\n".join(lines) + "\n")
-    elif not quietly and not _ignores_secrets(path):
-        warn(
-            f"{path} is left as it is: add {SECRET_FILE}, {TOKEN_FILE}, *.key and {PEER_NAME_GLOB}, which have secrets"
-        )
+    is_new = not path.exists()
+    names = dict.fromkeys((*CLUSTER_FILE_PATTERNS, *SECRET_COPY_PATTERNS))
+    patterns = (f"/{name}\n" for name in names if is_new or name != GITIGNORE_FILE)  # the user's file belongs in git
+    text = "# Written by shardkv: the data and the secrets of a cluster.\n" + "".join(patterns)
+    if is_new:
+        write_durably(path, text)
+    elif not _ignores_secrets(old := path.read_bytes()):
+        with path.open("ab") as file:
+            file.write((b"\n" if old and not old.endswith(b"\n") else b"") + text.encode())
+        sync_file(path)
 
 
-def _ignores_secrets(ignore_file: Path) -> bool:
-    """Return whether `ignore_file` has a pattern for every kind of file that holds a secret."""
-    patterns = [os.fsdecode(line).strip().removeprefix("/") for line in ignore_file.read_bytes().splitlines()]
-    names = (SECRET_FILE, TOKEN_FILE, "ca.key", "server-0-0.toml", "server-0-0.key")
-    return all(any(fnmatchcase(name, pattern) for pattern in patterns) for name in names)
+def _ignores_secrets(ignore_file: bytes) -> bool:
+    """Return whether an ignore file with these contents covers every kind of file that holds a secret."""
+    is_ignored = dict.fromkeys((SECRET_FILE, TOKEN_FILE, "ca.key", "server-0-0.toml", "server-0-0.key"), False)
+    for line in map(os.fsdecode, ignore_file.splitlines()):
+        pattern = line.rstrip(" ").removeprefix("!").removeprefix("**/").removeprefix("/")
+        for name in is_ignored:
+            if fnmatchcase(name, pattern):  # the last line that matches decides
+                is_ignored[name] = not line.startswith("!")
+    return all(is_ignored.values())
