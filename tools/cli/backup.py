@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import stat
 import sys
 import time
 from collections.abc import Iterator
@@ -150,9 +152,8 @@ def backup(
     in_folder = not disks and store is None and connect is None and has_embedded_store(folder)
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", EXIT_USAGE)
-    if (piped := file == STDIO_PATH) and sys.stdout.isatty():
-        fail("a backup is not written to a terminal: redirect standard output, or name a file", EXIT_USAGE)
-    if piped:
+    if piped := file == STDIO_PATH:
+        _refuse_output_with_other_bytes()
         make_output_private()
     target: BackupTarget = sys.stdout.buffer if piped else file
     warnings: list[str] = []
@@ -174,6 +175,20 @@ def backup(
     _print_summary(file, totals, as_json)
     for line in warnings:
         warn(line)
+
+
+def _refuse_output_with_other_bytes() -> None:
+    """Fail unless standard output can take a backup and nothing else. Any other byte would make it corrupt."""
+    if sys.stdout.isatty():
+        fail("a backup is not written to a terminal: redirect standard output, or name a file", EXIT_USAGE)
+    try:
+        output, errors = os.fstat(sys.stdout.fileno()), os.fstat(sys.stderr.fileno())
+    except OSError:  # they are in memory
+        return
+    if os.path.samestat(output, errors) and not stat.S_ISCHR(output.st_mode):  # /dev/null may take both
+        fail("messages would be mixed into the backup: send standard error elsewhere, without `2>&1`", EXIT_USAGE)
+    if stat.S_ISREG(output.st_mode) and output.st_size:
+        fail("a backup cannot be appended to a file that is not empty: redirect with `>`, or name a file", EXIT_USAGE)
 
 
 def _refuse_conflicting_sources(disks: tuple[Path, ...], connect: str | None) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import codecs
 import errno
+import fcntl
 import io
 import os
 import re
@@ -145,12 +146,14 @@ def hide_token(token: str) -> None:
 
 def make_output_private() -> None:
     """If standard output is a regular file, let only its owner use it. Call this before a secret is written there. Fail
-    if all users may read the file, and that cannot be changed."""
+    if all users may read the file, and that cannot be changed. Raises `OutputLost` if standard output is closed."""
     try:
         descriptor = sys.stdout.fileno()
         mode = os.fstat(descriptor).st_mode
     except OSError:  # it is in memory
         return
+    if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:  # the stand-in for a closed one
+        raise OutputLost(OSError(errno.EBADF, ""))
     if not stat.S_ISREG(mode) or not mode & (stat.S_IRWXG | stat.S_IRWXO):
         return
     with suppress(OSError):  # it is another user's, or its file system has no modes; some then even report success

@@ -279,6 +279,12 @@ def test_a_lost_token_gets_a_word_and_the_file_of_a_secret_becomes_private(tmp_p
             assert shell(f"> {file}", *words, *here).returncode == 0 and file.stat().st_mode & 0o777 == 0o600
         assert shell(f"> {file} 2>&1", "token", "add", "both", *here).returncode == 0
         assert len(file.read_text().split()) == 1
+        before = file.read_bytes()
+        assert shell(f">> {file}", "backup", "-", *here).returncode == 2 and file.read_bytes() == before
+        assert b"would be mixed" in shell("2>&1", "backup", "-", *here).stdout
+        assert shell("> /dev/null 2>&1", "backup", "-", *here).returncode == 0
+        assert b"it is closed" in shell(">&-", "token", "add", "unseen", *here).stderr
+        assert "unseen" not in call("token", "list", *here).stdout
     finally:
         call("down", *here)
 
