@@ -17,7 +17,7 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, make_output_private
-from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_USAGE, fail, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_OUTCOME_UNKNOWN, fail, warn
 from shardkv.tools.common.words import join_words
 
 if TYPE_CHECKING:
@@ -109,10 +109,12 @@ def list_(folder: Path, connect: str | None, deadline: float | None, as_json: bo
 @click.argument("name")
 @client_options
 def remove(name: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
-    """Revoke a token, and wait until all peers reject it and have closed its connections.
+    """Revoke a token, and wait until all peers in service reject it and have closed its connections.
+
+    Those are the controllers, the peers of the groups in the configuration, and any other peer that answers.
 
     Exit code 4: the token is revoked, but the named peers have not confirmed that. Run the command again to see whether
-    they know by now: it then exits with 2, as for any name that no token has.
+    they know by now: it then exits with 1, as for any name that no token has.
 
     \b
     Example: shardkv token remove shop
@@ -128,13 +130,9 @@ def remove(name: str, folder: Path, connect: str | None, deadline: float | None,
     missing = f"there is no token {name!r:.80}"
     if unconfirmed:
         state = f"{name} is revoked, but it" if existed else f"{missing}, but a revoked token"
-        fail(
-            f"{state} may still work at {unconfirmed}. A peer learns of a revocation from the controllers: "
-            "check that it runs this release and can reach them, and run this again",
-            EXIT_OUTCOME_UNKNOWN,
-        )
+        fail(f"{state} may still work at {unconfirmed}", EXIT_OUTCOME_UNKNOWN)
     if not existed:  # a mistyped name must not pass for a revocation
-        fail(f"{missing}, and all peers reject the revoked ones", EXIT_USAGE)
+        fail(f"{missing}, and all peers in service reject the revoked ones", EXIT_NEGATIVE)
     if as_json:
         print_json({"name": name})
     else:

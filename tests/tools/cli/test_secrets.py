@@ -9,6 +9,7 @@ import subprocess
 import sys
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -18,7 +19,7 @@ import shardkv
 from shardkv.client.api import _resolve_cluster, make_client, make_group_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.api import ControllerClient
-from shardkv.peer.tokens import Grant
+from shardkv.peer.tokens import Grant, hash_grants
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Denied, Untrusted, was_turned_away
 from shardkv.redis.actions import RedisError
@@ -27,6 +28,7 @@ from shardkv.tools.cli.top import Sample, build_frame, render_frame
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, generate_certificate_files, need_manifest
 from shardkv.tools.cluster.old_keys import token_and_tls_notice_lines
 from shardkv.tools.cluster.remote import peer_calls
+from shardkv.tools.cluster.remote import tokens as remote_tokens
 from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.copies.export import BadFile, ExportReader
 from shardkv.tools.inspect.disk.peer_directory import open_peer
@@ -317,4 +319,47 @@ def test_token_remove_succeeds_only_when_all_peers_reject_the_token(tmp_path):
             assert done.exit_code == 4 and said in done.stderr and "server-1-0" in done.stderr
         cluster.run(cluster.start, "server-1-0")
         done = run("token remove late")
-        assert done.exit_code == 2 and "all peers reject" in done.stderr and run("put k v", token=late).exit_code == 2
+        assert done.exit_code == 1 and "in service reject" in done.stderr and run("put k v", token=late).exit_code == 2
+
+
+def revoking_cluster(monkeypatch, status, *, call=None):
+    """A fake cluster with the token `shop`. Its one peer outside the configuration reports `status()`. With `call`,
+    which answers that peer's calls, the caller's own token is `shop`."""
+    grants = [Grant("shop", TOKEN.verifier, Role.ADMIN, 0)]
+    row = {"name": "server-1-0", "gid": 1, "address": "127.0.0.1:1", "role": "leader", "state": "running"}
+
+    async def statuses(*_, **__):
+        return {"server-1-0": row | status()}
+
+    monkeypatch.setattr(remote_tokens, "peer_statuses", statuses)
+    controllers = SimpleNamespace(
+        tokens=AsyncMock(return_value=grants), withdraw=AsyncMock(side_effect=lambda *_, **__: grants.clear())
+    )
+    return SimpleNamespace(
+        controllers=controllers,
+        known=SimpleNamespace(token=call and TOKEN),
+        rpc=SimpleNamespace(call=call),
+        serving_peers=AsyncMock(return_value=[]),
+        peers=AsyncMock(return_value=[row]),
+    )
+
+
+@pytest.mark.parametrize("has_heard", [False, True])
+async def test_the_right_list_confirms_a_revocation_only_if_it_is_newer(monkeypatch, autojump_clock, has_heard):
+    def status():
+        return {"tokens_hash": hash_grants(()), "controllers_unheard_s": 1 + trio.current_time() * (not has_heard)}
+
+    _, late = await remote_tokens.revoke_token(revoking_cluster(monkeypatch, status), "shop", 5)
+    assert not late if has_heard else late.startswith("server-1-0. No confirmation came within 5 s")
+
+
+@pytest.mark.parametrize("refusal", [Denied, Untrusted])
+async def test_only_a_refused_token_confirms_its_own_revocation(monkeypatch, autojump_clock, refusal):
+    cluster = revoking_cluster(monkeypatch, dict, call=AsyncMock(side_effect=refusal("no")))
+    _, late = await remote_tokens.revoke_token(cluster, "shop", 5)
+    assert not late if refusal is Denied else late.endswith("with another admin token")
+
+
+async def test_a_revocation_says_why_it_could_not_wait(monkeypatch, autojump_clock):
+    cluster = revoking_cluster(monkeypatch, Mock(side_effect=Denied("the token is unknown")))
+    assert "has failed: the token is unknown" in (await remote_tokens.revoke_token(cluster, "shop", 5))[1]
