@@ -19,7 +19,7 @@ import shardkv
 from shardkv.client.api import _resolve_cluster, find_token
 from shardkv.raftlog.net.access import Token
 from shardkv.tools.cli.common import resolve_addresses_and_token
-from shardkv.tools.cluster.files.settings import generate_certificate_files, need_manifest
+from shardkv.tools.cluster.files.settings import generate_certificate_files, need_manifest, read_settings
 from shardkv.tools.cluster.processes import serve_command
 from tests.raftlog.net.worlds import signed
 from tests.support.cluster_files import run_command, running_controller
@@ -116,6 +116,19 @@ def test_init_overwrites_no_key(tmp_path: Path) -> None:
     refused = run_command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
     assert refused.exit_code == 2 and "ca.key exists already" in refused.stderr
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
+
+
+@pytest.mark.parametrize(("options", "prefix"), [((), ""), (("--tls",), "tls:"), (("--insecure",), "insecure:")])
+def test_init_adopts_a_token_whose_prefix_fits(tmp_path: Path, options: tuple[str, ...], prefix: str) -> None:
+    init = partial(run_command, "init", *options, "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
+    file, secret = tmp_path / "admin.token", "ab" * 32
+    for text in ("", "no token", secret if prefix else f"tls:{secret}"):
+        file.write_text(text)
+        assert init().exit_code == 2 and list(tmp_path.iterdir()) == [file]
+    file.write_text(prefix + secret)
+    assert "admin.token was there already" in init().stderr and file.read_text() == prefix + secret
+    assert read_settings(tmp_path / "server-1-0.toml").admin == Token.parse(secret).verifier
+    assert "a cluster is made once" in init().stderr
 
 
 @pytest.mark.slow
