@@ -237,7 +237,7 @@ def test_another_encoding_is_loaded_with_the_option(encoding, text):
         (CSV.encode("latin-1"), {"encoding": "utf8"}, "line 3: .* --encoding windows-1252"),
         (CSV.encode(), {"encoding": "ascii"}, "line 3: check --encoding$"),
         (CSV.encode("utf-16-be"), {"encoding": "UTF16"}, "line 1: .* utf-16-le or utf-16-be"),
-        (gzip.compress(CSV.encode()), {}, "line 1: unpack it"),
+        (gzip.compress(CSV.encode(), mtime=0), {}, "line 1: unpack it"),
         (b"value|key\nx|y|a\n", {}, "line 2: .* quote a field that contains '.'$"),
         (b"key,value\na,\x81\n", {"encoding": "cp1252"}, "not cp1252 text in line 2"),
         (JSON.encode(), {"quoting": "none"}, "only for CSV"),
