@@ -254,8 +254,14 @@ class ActionBatch:
             self._fail(range(len(self._actions)), error)
             return
         numbers: defaultdict[int, list[int]] = defaultdict(list)
-        for number, (_, step) in enumerate(self._steps):
-            numbers[shard_of(step.key, shards)].append(number)
+        for owner, step in self._steps:
+            try:
+                key_bytes(step.key)
+            except Refused as refused:  # the key is too long, and a DEL must not go on with its other keys
+                self._fail([owner], refused)
+        for number, (owner, step) in enumerate(self._steps):
+            if owner not in self._errors:
+                numbers[shard_of(step.key, shards)].append(number)
         await call_each_concurrently(numbers, lambda shard: self._write(numbers[shard]))
 
     async def _write(self, numbers: Sequence[int]) -> None:
@@ -303,7 +309,7 @@ class ActionBatch:
         only_deletes = all(isinstance(self._steps[number][1], DeleteStep) for number in numbers)
         # A transaction may read only so many bytes, and the values that it deletes count. A DEL beyond that limit is
         # done in parts, unlike the other writes.
-        if only_deletes and len(numbers) > 1 and max(map(len, self._keys(numbers))) <= MAX_KEY_BYTES:
+        if only_deletes and len(numbers) > 1:
             half = len(numbers) // 2
             return [numbers[:half], numbers[half:]]
         return []

@@ -112,14 +112,6 @@ def test_exists_stops_reading_values_that_are_large():
     assert client.methods[Method.TTL] > 90
 
 
-def test_a_del_with_a_key_that_is_too_long_deletes_nothing(shared):
-    with redis_client(shared) as client:
-        client.set("kept", 1)
-        with pytest.raises(redis.ResponseError, match="at most 400"):
-            client.delete("kept", "x" * 5000)
-        assert client.exists("kept")
-
-
 async def test_keys_of_which_one_is_always_expiring_are_not_read_for_ever(autojump_clock):
     class AlwaysExpiring(BusyShard):
         async def _read(self, method, args, key):

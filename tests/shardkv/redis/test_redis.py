@@ -229,6 +229,15 @@ def test_many_keys_are_read_some_at_a_time(shared: Cluster, monkeypatch: pytest.
         assert raw_reply(client, "WATCH", *range(MAX_STEPS + 1)).startswith("a client can watch at most")
 
 
+@pytest.mark.parametrize("peer", [LEADER, OTHER])
+def test_a_del_with_a_key_that_is_too_long_deletes_nothing_in_any_shard(shared: Cluster, peer: int) -> None:
+    with redis_client(shared, peer) as client:
+        for name in "abc":
+            client.set(name, 1)
+        assert "at most 400" in raw_reply(client, "DEL", "a", "b", "c", "x" * 5000)
+        assert client.exists("a", "b", "c") == 3
+
+
 def test_large_values_can_be_deleted_together(shared: Cluster) -> None:
     with redis_client(shared) as client:
         names = [f"{{large}}{number}" for number in range(6)]
