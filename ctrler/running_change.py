@@ -36,6 +36,7 @@ class RunningChange:
         self._change = state.running
         self._asked: set[int] = set()
         self._created: set[int] = set()
+        self._written: set[int] = set()
         """The shards of `expect_installs`. They have no source."""
         self._turn = trio.Lock()
 
@@ -92,13 +93,17 @@ class RunningChange:
         async with self._turn:
             # The change may have been cancelled since that was recorded. The summary may then have the floor that was
             # meant for the source alone, and both groups would give out the same versions.
-            if is_repeat:
+            # The same holds if another task's read has brought the shard in while this call waited for its turn.
+            if is_repeat or (
+                shard in self._change.installs and shard not in self._created and shard not in self._written
+            ):
                 await self._read()
             while shard not in self._change.installs:
                 change = self._change._replace(installs=self._change.installs | self._asked)
                 if version := await self._records.try_put(
                     NEXT_CHANGE_KEY, pack_change(change), self._state.next_version
                 ):
+                    self._written |= change.installs - self._change.installs
                     self._change, self._state = change, self._state._replace(next_version=version)
                 else:
                     await self._read()

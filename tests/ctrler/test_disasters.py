@@ -348,6 +348,21 @@ async def test_such_a_shard_stays_frozen_until_its_source_has_raised_the_version
     assert rig[1].shards() == [0, 2]
 
 
+@on_fakes
+async def test_a_rebuild_does_not_forget_the_floor_of_an_accepted_loss(rig):
+    controller, key, lost = await accepted_loss(rig)
+    rig[1].down = True
+    await controller.init_controller()
+    rig[2].down = False
+    await controller.cleaner.clean()
+    assert rig[2].got(Revoke)
+    rig.lose_controllers()
+    rig[1].down = False
+    await rebuild(rig, 1, 2)
+    await rig.controller().cleaner.clean()
+    assert next_version(rig[1], key) > lost
+
+
 async def accepted_loss(rig):
     """Cancel a move whose target has accepted a write, and is down. Return the controller, the key and its version."""
     controller = await interrupted_move(rig, Install, 1, 2)
