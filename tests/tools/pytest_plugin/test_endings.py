@@ -305,6 +305,44 @@ def test_the_other_fixtures_show_their_remarks_too(tmp_path):
     assert re.findall(r"::test_(\w+): KeyError ended the workload", said) == ["real", "sim", "world"], said
 
 
+NEVER_RUN = """
+def test_forgotten(shardkv_sim):
+    async def body(world): ...
+
+def test_returned(shardkv_sim):
+    async def body(world): return trio.sleep(1)
+    shardkv_sim(body)
+
+def test_not_entered(shardkv_cluster): shardkv_cluster(**ONE)
+
+@pytest.fixture
+def shared(shardkv_sim, shardkv_cluster): return shardkv_cluster(**ONE)
+
+def test_shared(shared): ...
+
+def test_other_branch(shardkv_sim, shardkv_cluster, body=None):
+    if body: shardkv_sim(body)
+
+def test_closure(shardkv_sim): lambda: shardkv_sim
+
+def test_refused(shardkv_cluster):
+    with pytest.raises(Exception, match="virtual time"):
+        trio.run(shardkv_cluster(**ONE).__aenter__, clock=trio.testing.MockClock())
+
+def test_skipped(shardkv_sim, shardkv_cluster):
+    shardkv_cluster(**ONE)
+    pytest.skip()
+"""
+
+
+@pytest.mark.slow
+def test_a_simulation_or_a_cluster_that_the_test_forgets_to_run_fails_it(tmp_path):
+    said = run_test_file(tmp_path, f"import trio.testing\n{HEAD}{NEVER_RUN}", "-rfE", others=True)
+    failing = re.findall(r"^(?:FAILED|ERROR) \S+::test_(\w+)", said, re.MULTILINE)
+    assert sorted(failing) == ["forgotten", "not_entered", "returned"], said
+    assert all(text in said for text in ("No simulation was run", "returns it without `await`", "it needs `with`"))
+
+
 TIMEOUT = """
 async def test_it(shardkv_both):
     async with shardkv_both(**ONE) as cluster:

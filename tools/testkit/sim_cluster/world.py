@@ -6,6 +6,7 @@ so that one more draw does not change all others. Nothing that can reach a messa
 
 from __future__ import annotations
 
+import inspect
 import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -320,6 +321,9 @@ class Simulation:
             )
             try:
                 result = await body(world)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise AssertionError(f"{result.__name__}() had no effect: the body returns it without `await`")
                 self._audit.check()
                 world._check_faults()
                 for text in world.net._blocked.leaks.values():  # no error, because the seed decides who calls whom
