@@ -78,6 +78,22 @@ def test_the_preparation_is_left_out_and_a_missing_restart_is_reported() -> None
         "server-1-2:start.done:4": [1, 1],
     }
     assert sweep.summary().endswith("; only after sweep_from_here; 1 ended before the restart")
+    assert not sweep.problem
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("most", [None, 1])
+def test_a_sweep_without_any_restart_fails_unless_it_is_a_small_sample(most: int | None) -> None:
+    swept(sweep := PointSweep(["server-1-*"], ["save.done"], most, down_s=50), lambda c: c.client().add("count", 1))
+    assert sweep.problem.startswith("Every run ended before its restart") == (most is None)
+
+
+def test_a_sweep_that_begins_too_late_names_the_call() -> None:
+    async def body(cluster: SimCluster) -> None:
+        cluster.sweep_from_here()
+
+    swept(sweep := PointSweep([1], ["*"]), body)
+    assert "after `sweep_from_here`" in sweep.problem
 
 
 def test_a_group_without_a_cluster_is_swept() -> None:
