@@ -235,6 +235,21 @@ def test_random_faults_of_a_cluster_that_cannot_strike_fail_the_test(shardkv_sim
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("is_idle", [True, False])
+def test_random_faults_of_only_the_disks_need_writes(shardkv_sim, is_idle):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE | {"replicas": 3})
+        await cluster.settle()  # or a fault could meet the flush of the start's entries
+        async with trio.open_nursery() as nursery:
+            if not is_idle:
+                nursery.start_soon(cluster.client().put, "key", b"")
+            await inject_faults(cluster, 10, kinds=["disk-error"])
+
+    with pytest.raises(AssertionError, match="nothing was written") if is_idle else nullcontext():
+        shardkv_sim(body)
+
+
+@pytest.mark.medium
 def test_a_stored_call_of_a_cluster_that_is_never_awaited_fails_with_any_fixture(shardkv_sim):
     async def body(world):
         cluster = await start_cluster(world, **ONE)

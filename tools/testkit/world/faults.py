@@ -89,6 +89,8 @@ class FaultPeriod:
     has_begun_a_fault: bool
     lacked_connections: bool
     """Whether all its kinds need a connection, and no host had made one yet."""
+    lacked_writes: bool = False
+    """Whether all its kinds hit only the commits of a cluster's peers, and no log has grown meanwhile."""
 
 
 def why_no_fault_was_tested(periods: Sequence[FaultPeriod]) -> str:
@@ -100,6 +102,11 @@ def why_no_fault_was_tested(periods: Sequence[FaultPeriod]) -> str:
         return (
             "No fault was tested: `inject_faults` was to break connections, but no host had made one when it ended. "
             "Run the clients at the same time, in a nursery."
+        )
+    if periods and all(period.lacked_writes for period in periods):
+        return (
+            "No fault was tested: `inject_faults` was to disturb the peers' disks, but nothing was written meanwhile. "
+            "Run it inside `cluster.workload()`, or beside your own writes."
         )
     if any(period.has_begun_a_fault for period in periods) or not any(period.is_cancelled for period in periods):
         return ""
