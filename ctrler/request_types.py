@@ -59,7 +59,8 @@ class RecoveryRequest(NamedTuple):
     def __str__(self) -> str:
         names = " and ".join([*(name for _, name in self.sources), *(["--empty"] if self.empty else [])])
         lost, targets = (" and ".join(map(str, gids)) for gids in (self.lost, self.targets))
-        return f"recovery of group {lost} from {names}" + (f" to group {targets}" if targets else "")
+        to = f" to group {targets}" if targets else ""
+        return f"recovery of group {lost} from {names or 'the copies in running groups'}{to}"
 
 
 # --- requests that wait in the queue of changes ----------------------------------------------------------------------

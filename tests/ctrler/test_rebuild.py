@@ -86,6 +86,7 @@ def decided(records, lost=()):
         ({1: frozen(5, 2), 2: deleted(6, 4)}, (3, 4), 4, []),
         ({1: frozen(5, 2), 2: staging(7)}, (3,), 3, []),  # it may have gone on to group 3 in between
         ({1: deleted(5, 0)}, (), 0, []),
+        ({1: frozen(5, 0), 2: ListedShard(State.DELETED, 8, 7, 0, 0)}, (), 0, []),  # created anew, and left again
     ],
 )
 def test_the_last_copy_of_a_shard_decides(records, lost, owner, tasks):
@@ -115,6 +116,26 @@ def test_of_two_groups_that_serve_a_shard_neither_is_chosen(records):
 def test_a_frozen_copy_is_not_served_if_a_later_one_may_have_been_on_lost_disks(records):
     with pytest.raises(OwnerUnknown, match="--lost"):
         decided(records)
+
+
+@pytest.mark.parametrize(
+    ("records", "is_advised"),
+    [
+        ({1: serving(1)}, True),
+        ({1: frozen(5, 0), 2: staging(7)}, True),
+        ({}, False),  # its group is down
+        ({1: frozen(5, 2)}, False),  # the target has lost its record
+        ({1: frozen(5, 2), 2: ListedShard(State.DELETED, 8, 7, 3, 0)}, False),  # it has sent on a later copy
+        ({1: frozen(5, 0), 2: ListedShard(State.DELETED, 8, 7, 3, 0)}, False),
+    ],
+)
+def test_an_unused_number_is_advised_only_if_no_other_shard_shows_a_loss(records, is_advised):
+    held = {1: {0: frozen(5, 2)}, 2: {0: staging(7)}, 3: {}}
+    for gid, record in records.items():
+        held[gid][1] = record
+    with pytest.raises(OwnerUnknown) as unclear:
+        decide_owners(2, {gid: ShardListing(0, shards, {}) for gid, shards in held.items()}, ())
+    assert ("unused number" in str(unclear.value)) == is_advised and "--empty" not in str(unclear.value)
 
 
 @pytest.mark.parametrize("lost", [(), (3,)])
@@ -196,10 +217,10 @@ def test_a_frozen_copy_that_may_be_out_of_date_is_served_only_by_a_recovery():
         control = new.controller_client()
         target = new._controller().controller.directory.group_at(2, tuple(group_addresses(old)[2].values()))
         await target.command(encode_command(InstallChunk(0, 7, b"", b"")), deadline_s=5)  # a later move begins
-        with pytest.raises(Refused, match=r"has shard 0: .* give --lost an unused number"):
+        with pytest.raises(Refused, match=r"has shard 0: .* cancelled and repeated .* give --lost an unused number"):
             await api.rebuild(control, group_addresses(old), [])
         await api.rebuild(control, group_addresses(old), [9])
-        await recover(new, [9], [], empty=True)
+        await recover(new, [9], [])
         await check_has_all_keys(new)
 
     with_keys(body)

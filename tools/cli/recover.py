@@ -84,8 +84,6 @@ def recover(
     """
     from shardkv.tools.cluster.procedures.renewal import record_repair_in_manifest
 
-    if not paths and not empty:
-        fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", EXIT_USAGE)
     if both := set(gids) & set(targets):
         fail(f"--to {min(both)}: a lost group never serves again; take a new number", EXIT_USAGE)
     if connect is None:

@@ -169,6 +169,7 @@ async def test_wrong_ways_are_refused_and_a_killed_recovery_goes_on(tmp_path):
         await cli(cluster, "ctrl", "rebuild")
         await destroy(cluster, ["server-2-0"])
         assert "not named as lost" in await cli(cluster, "recover", 2, "--from", folder / "server-1-0", code=2)
+        assert "no copy of shard" in await cli(cluster, "recover", 2, "--yes", code=2)
         (tmp_path / "cut").write_bytes((tmp_path / "backup").read_bytes()[:-9])
         assert "cut" in await cli(cluster, "recover", 2, "--from", tmp_path / "cut", "--yes", code=3)
         recover = ("recover", 2, "--from", tmp_path / "backup", "--yes")
