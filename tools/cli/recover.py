@@ -150,8 +150,10 @@ async def _recover(options: _RecoverOptions, remote: RunningCluster, stack: Exit
         return await client.query(), []
     if plan.posted is None:
         _check_target_groups(options, routing, manifest, (await api.fetch_repairs(client))[1])
+    # The run that began the recovery has chosen the copies, and a rerun with a newer one would be refused.
+    accept_loss = options.accept_loss or plan.has_begun
     look_for_newer_copies = partial(
-        newer_copy_warnings, options.paths, options.folder, cluster, plan.changes, accept_loss=options.accept_loss
+        newer_copy_warnings, options.paths, options.folder, cluster, plan.changes, accept_loss=accept_loss
     )
     warnings = list(look_for_newer_copies())
 

@@ -79,7 +79,8 @@ class Plan:
     `held` maps a shard to the running group that has its newest copy. `arrived` lists the moves of the running change
     that a source shows as finished. `back` maps a shard to its old owner if it was moving to a lost group, has not
     arrived, and is still frozen there. The lost group may already have served it. `posted` is this recovery's
-    configuration, if it is already running. `changes` has the change counter of each chosen copy.
+    configuration, if it is already running. `changes` has the change counter of each chosen copy. `has_begun` is whether
+    this request is stored or posted, so that no other copies can be given any more.
     """
 
     sources: dict[int, RecoverySource] = field(default_factory=dict)
@@ -89,6 +90,7 @@ class Plan:
     highest: int = 0
     posted: ShardConfig | None = None
     changes: dict[int, int] = field(default_factory=dict)
+    has_begun: bool = False
 
     def by_source(self) -> list[tuple[RecoverySource, list[int]]]:
         """Return each source that the plan uses, with the shards taken from it."""
@@ -208,7 +210,7 @@ class Recovery:
         repairs = Repairs(retired=frozenset(retired), made=tuple(made))
         require_all_or_no_left_out_groups(lost, current, repairs)
         is_posted = self._is_posted(routing, made)
-        plan = Plan(posted=following if is_posted else None)
+        plan = Plan(posted=following if is_posted else None, has_begun=is_posted or self._recorded is not None)
         # Groups that an earlier repair has retired or left out (`repairs.lost`) are not waited for either. A posted
         # recovery may bring new groups, which have the shards that it has copied so far.
         members = await self._member_holdings((plan.posted or current).groups.keys() - lost - repairs.lost)

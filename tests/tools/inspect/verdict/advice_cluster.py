@@ -147,14 +147,12 @@ class AdviceCluster:
     def findings_of(self, kind: str) -> list[Finding]:
         return [one for one in judge([self.folder]).findings if one.kind == kind]
 
-    def follow_advice(self, kind: str, *more: str, stays: bool = False, **capitals: object) -> str:
+    def follow_advice(self, kind: str, *, stays: bool = False, **capitals: object) -> str:
         """Run the commands of the first finding of this kind as they are printed, and return what they print. Then it
-        must be gone, or have said that it stays. No database may be deleted on the way. `more` are further words
-        for the last command."""
+        must be gone, or have said that it stays. No database may be deleted on the way."""
         found, *_ = self.findings_of(kind)
         commands = [shlex.split(line) for line in re.findall(r"`shardkv ([^`]*)`", found.advice)]
         assert commands, found
-        commands[-1] += more
         printed = []
         with ExitStack() as stack:
             files = {file: os.open(file, os.O_PATH) for file in self.folder.parent.rglob("data.mdb")}

@@ -267,7 +267,7 @@ def test_a_killed_recovery_is_finished_and_what_it_left_behind_is_counted(site: 
     assert "intact: server-1-0" in site.findings_of("given-up")[0].text
     assert not any("controllers finish it" in one.advice for one in verdict.findings)
     assert "recovery of group 1 from server-1-0 up to entry" in site.findings_of("unfinished")[0].text
-    site.follow_advice("unfinished", "--accept-loss", SAME_COPY="copies/server-1-0")
+    site.follow_advice("unfinished", SAME_COPY="copies/server-1-0")
     lost = site.keys_with(b"old")
     verdict = site.verdict(lost=dict.fromkeys(lost, (b"new", "no")))
     assert f" {len(lost)} keys" in headline(verdict) and "no loss" not in headline(verdict)
