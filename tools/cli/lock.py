@@ -289,6 +289,9 @@ async def _follow_guard(guard: lock_guard.Channel, program: str, signals: _Signa
                     warn(f"{program}: {os.strerror(number)}")
                     outcome.returncode = EXIT_COMMAND_NOT_FOUND if number == errno.ENOENT else EXIT_CANNOT_RUN
                 case ["waiting", pids]:
-                    warn(f"the lock is held until these processes of the command end: {' '.join(map(str, pids))}")
+                    warn(
+                        "the lock is held until the other processes of the command end. "
+                        f"To end them now: kill -9 {' '.join(map(str, pids))}"
+                    )
                 case ["done", was_ended]:
                     outcome.was_ended = was_ended

@@ -223,8 +223,9 @@ class _Guard:
                 tell_at = now() + QUIET_WAIT_S
             if self._may_finish and tell_at is not None:
                 # A command that ends by itself may leave a daemon on purpose. But a shell ends at a signal, while the
-                # program that it has started may still finish its work.
-                is_interrupted = self._was_signalled or command.returncode < 0
+                # program that it has started may still finish its work. A shell that traps signal N exits with 128 + N.
+                code = command.returncode
+                is_interrupted = self._was_signalled or code < 0 or 128 < code < 128 + signal.NSIG
                 if not is_interrupted or not (left := self._processes.find()):
                     return True
                 if now() >= tell_at:

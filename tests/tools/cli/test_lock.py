@@ -151,13 +151,25 @@ def test_after_a_signal_the_lock_is_held_until_the_last_process_has_ended(folder
         job.expect("working")
         job.process.terminate()
         job.expect("got 15")
-        worker = int(job.expect(r"the lock is held until these processes of the command end: (\d+)\r")[1])
+        worker = int(job.expect(r"the lock is held until .*: kill -9 (\d+)\r")[1])
         assert is_held(folder)
         job.process.send_signal(signal.SIGINT)  # it does not come from the keyboard, so it is passed on
         job.expect("got 2")
         os.kill(worker, signal.SIGKILL)
         assert job.wait() == 128 + signal.SIGTERM
         assert not is_held(folder)
+
+
+@pytest.mark.slow
+def test_a_shell_that_traps_a_signal_and_exits_keeps_the_lock_for_its_child(folder: Path) -> None:
+    command = f"trap 'exit 143' TERM; echo shell $$.; {shlex.quote(sys.executable)} -S worker.py & wait"
+    with session(f"{LOCK} job -- bash -c {shlex.quote(command)}; echo code $?; read line") as job:
+        job.expect("working")
+        os.kill(int(job.expect(r"shell (\d+)\.")[1]), signal.SIGTERM)
+        worker = job.expect(r"kill -9 (\d+)\r|code")[1]
+        assert is_held(folder)
+        os.kill(int(worker), signal.SIGKILL)
+        job.expect("code 143")
 
 
 @pytest.mark.slow
@@ -285,7 +297,7 @@ def test_ctrl_c_reaches_the_job_once_and_ends_the_calling_script(folder: Path) -
     with session(f"{LOCK} job -- sh -c 'sh -c \"$0\" & wait' 'exec {sys.executable} worker.py'; echo next") as job:
         job.expect("working")
         job.type("\x03")
-        worker = int(job.expect(r"the lock is held until .*: (\d+)\r")[1])
+        worker = int(job.expect(r"the lock is held until .*: kill -9 (\d+)\r")[1])
         assert job.shown.count("got 2") == 1 and is_held(folder)
         os.kill(worker, signal.SIGKILL)
         assert job.wait() == -signal.SIGINT
