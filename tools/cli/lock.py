@@ -244,7 +244,7 @@ async def _run_guarded(
             # The command is not among the arguments, so that `pkill -f COMMAND` spares the guard.
             process = subprocess.Popen(
                 [sys.executable, "-P", "-S", lock_guard.__file__, str(theirs.fileno())],
-                env={**os.environ, "SHARDKV_LOCK_TOKEN": str(outcome.token)},
+                env={**os.environ, "SHARDKV_LOCK_TOKEN": str(outcome.token), **dict([orphans.mark])},
                 pass_fds=[theirs.fileno()],
             )
             theirs.close()

@@ -88,15 +88,21 @@ class Channel:
 class CommandProcesses:
     """The descendants of this process from now on, except daemons, which have begun a session of their own.
 
-    This process adopts orphans, so a process is found even if its parent has ended.
+    This process adopts orphans, so a process is found even if its parent has ended. If it has children already, as
+    after `helper & exec shardkv lock`, it adopts their orphans too. Then a child counts only if it has `mark` in its
+    environment, or has been found before.
     """
 
     def __init__(self) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
         self.command: subprocess.Popen[bytes] | None = None
         self._session, self._holders_group = os.getsid(0), os.getpgrp()
-        self._inherited: Collection[int] = ()
-        self._inherited = self.find().keys()  # as after `helper & exec shardkv lock`
+        self.mark = ("_SHARDKV_LOCK_HOLDER", str(os.getpid()))
+        self._found: Collection[int] = ()
+        self._has_other_children = False
+        with suppress(ChildProcessError):
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # type: ignore[attr-defined, unused-ignore]
+            self._has_other_children = True
 
     def reap(self) -> None:
         """Collect the children that have exited, and set the command's `returncode`."""
@@ -120,14 +126,21 @@ class CommandProcesses:
         for folder in Path("/proc").glob("[0-9]*"):
             with suppress(OSError, ValueError):  # it has ended meanwhile
                 parent, group, session = map(int, (folder / "stat").read_bytes().rpartition(b")")[2].split()[1:4])
-                if session in sessions and int(folder.name) not in self._inherited:
+                if session in sessions and (parent != os.getpid() or self._is_of_command(folder)):
                     children[parent][int(folder.name)] = group
         parents = [os.getpid()]
         while parents:
             generation = children.pop(parents.pop(), {})
             found |= generation
             parents += generation
+        self._found = set(found)
         return found
+
+    def _is_of_command(self, child: Path) -> bool:
+        """Return whether the child with this directory in /proc belongs to the command."""
+        if not self._has_other_children or int(child.name) in self._found:
+            return True
+        return "=".join(self.mark).encode() in (child / "environ").read_bytes().split(b"\0")
 
     def send(self, number: int, *, except_holders_group: bool = False) -> bool:
         """Send a signal to the processes, and wake those that are stopped. Return whether there are any."""

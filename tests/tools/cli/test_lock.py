@@ -81,8 +81,10 @@ class Session:
 
         self.terminal, self.other_side = os.openpty()
         self.shown = ""
-        streams = dict.fromkeys(("stdin", "stdout", "stderr"), self.other_side)
-        self.process = subprocess.Popen(["bash", "-c", line], start_new_session=True, preexec_fn=prepare, **streams)
+        # bash takes a terminal that is its input at the start as its controlling terminal.
+        streams = {"stdin": subprocess.DEVNULL, "stdout": self.other_side, "stderr": self.other_side}
+        words = ["bash", "-c", f"exec <&1; {line}"]
+        self.process = subprocess.Popen(words, start_new_session=True, preexec_fn=prepare, **streams)
 
     def type(self, text: str) -> None:
         os.write(self.terminal, text.encode())
@@ -196,6 +198,19 @@ def test_the_holder_ends_the_job_if_the_guard_is_killed(folder: Path) -> None:
         assert not overlaps_with_the_next_job(folder)
         assert job.wait() == 3
         job.expect("the process that guards the command has died")
+
+
+@pytest.mark.slow
+def test_the_death_of_the_guard_spares_the_orphan_of_a_helper_that_the_holder_has_inherited(folder: Path) -> None:
+    os.mkfifo("go")
+    helper = "(read line < go; (sleep 600 & echo $! > other); echo orphaned) &"
+    with session(f"{helper} exec {LOCK} job --ttl 6 -- sh -c 'echo guard $PPID.; . ./job'", False) as job:
+        job.expect("working")
+        Path("go").write_text("\n")
+        job.expect("orphaned")
+        os.kill(int(job.expect(r"guard (\d+)\.")[1]), signal.SIGKILL)
+        assert job.wait() == 3 and not is_busy()
+        assert Path(f"/proc/{int(Path('other').read_text())}/cmdline").read_bytes()  # a zombie has none
 
 
 @pytest.mark.slow
