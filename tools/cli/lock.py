@@ -242,10 +242,11 @@ async def _run_guarded(
         guard = lock_guard.Channel(ours)
         with theirs, signals.mutex:
             # The command is not among the arguments, so that `pkill -f COMMAND` spares the guard.
+            theirs.set_inheritable(True)
             process = subprocess.Popen(
                 [sys.executable, "-P", "-S", lock_guard.__file__, str(theirs.fileno())],
                 env={**os.environ, "SHARDKV_LOCK_TOKEN": str(outcome.token), **dict([orphans.mark])},
-                pass_fds=[theirs.fileno()],
+                close_fds=False,  # the caller's descriptors are for the command, as in `cat <(echo hi)`
             )
             theirs.close()
             guard.send("start", command, signals.blocked_before, grace_s, held_until())

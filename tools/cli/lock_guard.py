@@ -218,7 +218,8 @@ class _Guard:
                 signal.signal(signal.SIGINT, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
 
-        return subprocess.Popen(self._command, process_group=None if _has_terminal() else 0, preexec_fn=prepare)
+        group = None if _has_terminal() else 0
+        return subprocess.Popen(self._command, close_fds=False, process_group=group, preexec_fn=prepare)
 
     def _is_held(self) -> bool:
         return not self._holder.is_closed and now() < self._until
@@ -264,6 +265,7 @@ class _Guard:
 
 def _main(descriptor: int) -> None:
     with socket.socket(fileno=descriptor) as connection:
+        connection.set_inheritable(False)  # in the command, it would hide the guard's death from the holder
         holder = Channel(connection)
         while not (messages := holder.receive()):
             if holder.is_closed:

@@ -144,6 +144,14 @@ def test_the_options_end_where_the_command_begins(line: str, name: str, ttl: int
     assert (parsed["name"], parsed["ttl"], " ".join(parsed["command"])) == (name, ttl, command)
 
 
+@pytest.mark.slow
+def test_the_command_gets_the_descriptors_of_the_caller_and_no_others() -> None:
+    command = "sh -c 'cat $0 >&7; ls /proc/self/fd >&7' <(echo hi)"
+    with session(f"{command} 7> plain; {LOCK} job {command} 7> locked") as job:
+        assert job.wait() == 0
+    assert Path("locked").read_text() == Path("plain").read_text()
+
+
 # --- signals ---------------------------------------------------------------------------------------------------------
 
 
