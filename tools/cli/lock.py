@@ -56,6 +56,8 @@ class _WrapperCommand(click.Command):
         words, has_name = enumerate(args), False
         for at, word in words:
             if word == "--":
+                if not has_name and args[at + 2 : at + 3] == ["--"]:  # one before the name, and one before the command
+                    return super().parse_args(ctx, [*args[: at + 2], *args[at + 3 :]])
                 break
             if word in with_value:
                 next(words, None)

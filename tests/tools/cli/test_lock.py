@@ -136,6 +136,7 @@ def overlaps_with_the_next_job(folder: Path) -> bool:
         ("--ttl=9 --json job --wait 0 git log -- file", "job", 9, "git log -- file"),
         ("job --ttl 9 -- put --ttl 5", "job", 9, "put --ttl 5"),
         ("--ttl 9 -- -job put --ttl 5", "-job", 9, "put --ttl 5"),
+        ("-- -job -- git log -- file", "-job", 60, "git log -- file"),
         ("- --dir -- put --ttl 5", "-", 60, "put --ttl 5"),
     ],
 )
