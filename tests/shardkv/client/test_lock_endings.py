@@ -311,3 +311,33 @@ def test_a_release_reports_a_lock_whose_time_was_over(tmp_path, monkeypatch):
         monkeypatch.setattr(locks, "boot_clock", lambda: machine_s() + 600)
         with pytest.raises(LockLost):
             lock.release()
+
+
+# --- losses that a write finds ---------------------------------------------------------------------------------------
+
+
+def test_a_loss_that_a_write_has_reported_is_remembered(store):
+    with store[1]() as kv, pytest.raises(LockLost), kv.lock("{a}job", ttl=600) as lock:
+        lock._lose(lock.token - 1)  # the late reply to an earlier holder's write
+        assert not lock.lost
+        kv.delete("{a}job")
+        with pytest.raises(LockLost):
+            kv.put("{a}k", b"", lock=lock)
+        assert lock.lost
+        kv.close()
+
+
+@both_loops
+def test_a_block_is_cancelled_when_its_write_finds_the_loss(loop, store):
+    async def main():
+        async with store[0]() as kv:
+            with pytest.raises(LockLost):
+                async with kv.lock("{a}job", ttl=3600) as lock:
+                    await kv.delete("{a}job")
+                    with suppress(LockLost):
+                        await kv.delete("{a}k", lock=lock)
+                    assert lock.lost
+                    await loop.sleep(LIMIT_S)
+                    pytest.fail("the block was not cancelled")
+
+    loop.run(main)
