@@ -1,7 +1,8 @@
 """How a lock's block ends when it is cancelled, fails, or has lost its lock."""
 
 import asyncio
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 
@@ -341,3 +342,70 @@ def test_a_block_is_cancelled_when_its_write_finds_the_loss(loop, store):
                     pytest.fail("the block was not cancelled")
 
     loop.run(main)
+
+
+# --- losses beside another exception ---------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    pass
+
+
+@pytest.mark.parametrize("in_block", [True, False])
+def test_a_loss_replaces_a_successful_exit_and_is_noted_on_a_failure(tmp_path, in_block):
+    def lose_and_raise(error):
+        lock = kv.lock("job", ttl=600)
+        if in_block:
+            with lock:
+                kv.delete("job")
+                raise error
+        lock.acquire()
+        try:
+            kv.delete("job")
+            raise error
+        finally:
+            lock.release()
+
+    with shardkv.open_sync(tmp_path) as kv:
+        for success in (SystemExit(), SystemExit(0), GeneratorExit()):
+            with pytest.raises(LockLost):
+                lose_and_raise(success)
+        for failure in (SystemExit(1), SystemExit("why"), OwnError()):
+            with pytest.raises(type(failure)):
+                lose_and_raise(failure)
+            assert failure.__notes__ == ["shardkv: the lock b'job' was lost"]
+        with pytest.raises(FrozenError):
+            lose_and_raise(FrozenError())
+
+
+@both_loops
+def test_closing_a_generator_reports_the_loss_of_its_lock(loop, tmp_path):
+    async def rows(kv):
+        async with kv.lock("job", ttl=600):
+            yield
+
+    async def main():
+        async with shardkv.open(tmp_path) as kv:
+            async with aclosing(rows(kv)) as kept:
+                await anext(kept)
+            with pytest.raises(LockLost):
+                async with aclosing(rows(kv)) as lost:
+                    await anext(lost)
+                    await kv.delete("job")
+
+    loop.run(main)
+
+
+def test_a_release_in_another_task_reports_the_loss_over_the_callers_error(tmp_path):
+    async def main():
+        async with shardkv.open(tmp_path) as kv:
+            await (lock := kv.lock("job", ttl=600)).acquire()
+            try:
+                await kv.delete("job")
+                raise OwnError
+            finally:
+                await asyncio.shield(lock.release())
+
+    with pytest.raises(LockLost):
+        asyncio.run(main())
