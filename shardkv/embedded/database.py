@@ -73,7 +73,7 @@ class Database:
         except OSError as error:
             if error.errno is None:  # the `TimeoutError` of a signal handler
                 raise
-            return isinstance(error, FileNotFoundError | NotADirectoryError)
+            return self.files.has_lost_data()
 
     def _data_is_gone(self) -> bool:
         """Return whether the data file was deleted or replaced. It is checked only if the directory has changed,

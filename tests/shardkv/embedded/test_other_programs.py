@@ -89,6 +89,16 @@ def test_the_first_write_after_a_move_is_refused(folder, call, shared, write):
 
 
 @both_modes
+def test_a_folder_that_is_replaced_by_a_loop_of_links_is_gone(folder, call, shared):
+    def harm():
+        folder.rename(folder.with_name("moved"))
+        folder.symlink_to(folder)
+
+    with pytest.raises(shardkv.Refused, match="deleted, moved or replaced"):
+        call(shared, harm, "put", "k", b"")
+
+
+@both_modes
 def test_a_write_during_which_the_data_file_is_deleted_is_not_acknowledged(folder, call, monkeypatch, shared):
     real = versioned.APPLY_BY_COMMAND_TYPE[Put]
 
