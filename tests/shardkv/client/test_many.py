@@ -91,6 +91,9 @@ def test_many_keys_share_a_request() -> None:
         assert await kv.ttl("k1") is None
         with pytest.raises(TypeError):
             await kv.put_many({}, ttl=0)
+        for pairs in ([("k", b"")], iter([("k", b"")]), []):
+            with pytest.raises(TypeError, match="needs a mapping"):
+                await kv.put_many(pairs)
 
     alone(body)
 
