@@ -98,6 +98,50 @@ def test_a_folder_that_is_replaced_by_a_loop_of_links_is_gone(folder, call, shar
         call(shared, harm, "put", "k", b"")
 
 
+def point(link, target):
+    link.with_name("next").symlink_to(target)
+    link.with_name("next").replace(link)
+
+
+@both_modes
+@pytest.mark.parametrize("write", [("put", "k", b""), ("put_many", {"k": b""})], ids=["put", "put_many"])
+def test_a_link_that_is_pointed_elsewhere_ends_only_its_own_clients(tmp_path, monkeypatch, shared, write):
+    monkeypatch.setattr("shardkv.embedded.connection.LINK_CHECK_INTERVAL_S", 3600)
+    point(link := tmp_path / "current", "a")
+    with shardkv.open_sync(tmp_path / "a", shared=shared) as direct, shardkv.open_sync(link, shared=shared) as kv:
+        direct.add("n")
+        with pytest.raises(shardkv.LockLost), kv.lock("job", ttl=3600):
+            point(link, tmp_path / "a")  # still the same store
+            assert kv.add("n") == 2
+            point(link, "b")
+            with pytest.raises(shardkv.Refused, match="current is gone"):
+                getattr(kv, write[0])(*write[1:])
+        assert direct.add("n") == 3 and direct.get("k", None) is None
+        with shardkv.open_sync(link, shared=shared) as reopened:
+            assert reopened.add("n") == 1
+
+
+def test_a_path_without_a_link_outlives_the_folder_that_it_starts_from(tmp_path):
+    (tmp_path / "work").mkdir()
+    with shardkv.open_sync(tmp_path / "work/../notes") as kv:
+        kv.add("n")
+        (tmp_path / "work").rmdir()
+        assert kv.add("n") == 2
+
+
+@both_modes
+def test_an_idle_client_notices_that_its_link_leads_elsewhere(tmp_path, monkeypatch, shared):
+    monkeypatch.setattr("shardkv.embedded.connection.LINK_CHECK_INTERVAL_S", 0.01)
+    point(link := tmp_path / "current", "a")
+    with shardkv.open_sync(link, shared=shared) as kv, kv.watch("job") as watch:
+        (lock := kv.lock("job", ttl=3600)).acquire()
+        point(link, "b")
+        until(lambda: lock.lost)
+        for read in (partial(kv.get, "job"), partial(list, watch)):
+            with pytest.raises(shardkv.Refused, match="current is gone"):
+                read()
+
+
 @both_modes
 def test_a_write_during_which_the_data_file_is_deleted_is_not_acknowledged(folder, call, monkeypatch, shared):
     real = versioned.APPLY_BY_COMMAND_TYPE[Put]
