@@ -38,7 +38,7 @@ def open_replacement(
             yield output
             output.flush()
             run_sync(lambda: sync_descriptor(handle))
-        unfinished.rename(file)
+        unfinished.replace(file)
     except OSError:
         with suppress(OSError):
             unfinished.unlink()  # give its space back

@@ -28,7 +28,6 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.streams import OutputLost, hide_token
 from shardkv.tools.common.failure import EXIT_OUTCOME_UNKNOWN, EXIT_UNREACHABLE, EXIT_USAGE, Failure, fail, warn
-from shardkv.tools.common.words import noun_for
 from shardkv.user_files import read_waiting
 
 if TYPE_CHECKING:
@@ -249,6 +248,8 @@ def delete(
         old = run_with_client(folder, connect, deadline, lambda kv: kv.delete(key_from_argument(key), version))
         _report_key_write(as_json, key, {"version": old}, f"deleted version {old}")
     elif prefix is not None and key is None and version is None:
+        from shardkv.tools.common.words import noun_for  # `get` and `put` load this module
+
         confirm(f"The prefix is empty. Delete all keys in {connect or folder}?", yes=yes or prefix != "")
         count = _delete_prefix(argument_bytes(prefix), folder, connect, deadline)
         print_write_result(as_json, {"deleted": count}, f"deleted {count:,} {noun_for(count, 'key')}")
