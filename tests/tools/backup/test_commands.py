@@ -212,7 +212,7 @@ def test_a_folder_is_not_taken_for_a_cluster(file, tmp_path):
     do("inspect", "export", tmp_path / "old", tmp_path / "e")
     told = do("inspect", "import", tmp_path / "e", tmp_path / "new/server-0-0")
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["server-0-0"]
-    assert "shardkv backup --folder" in told and "upgrade" not in told
+    assert told.endswith(" records, verified\n") and "upgrade" not in told
 
 
 @pytest.mark.slow
