@@ -52,7 +52,8 @@ def calls(place):
     for name, command in commands():
         if name not in MAKE_THEIR_OWN and any(map(_is_place, command.params)):
             words = name.split()[1:]
-            for one in command.params:
+            # The options come first, because those of `lock` end where its command begins.
+            for one in sorted(command.params, key=lambda one: isinstance(one, click.Argument)):
                 if _is_place(one) or one.required:
                     words += [one.opts[0]] * isinstance(one, click.Option) + [place if _is_place(one) else _value(one)]
             yield name, words + MORE.get(name, [])

@@ -360,9 +360,12 @@ def test_each_fault_happens_and_ends(kind: str) -> None:
         group = start_group(world, Counter)
         client = group.client()
         await group.wait_leader()
-        await inject_faults(group, 20, kinds=[kind], every_s=1, lasts_s=0.5)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(inject_faults, group, 20, kinds=[kind], every_s=1, lasts_s=0.5))
+            await trio.sleep(5)
+            assert await client.call(b"add") == b"1"  # a fault of a disk tests nothing without a write
         assert len(world._story) > 3 and all(text.startswith(kind) for _, text in world._story)
-        assert await client.call(b"add") == b"1"
+        assert await client.call(b"add") == b"2"
         await settle(group)
 
     Simulation(1, 60.0)(body)
