@@ -36,8 +36,9 @@ class RunningChange:
         self._change = state.running
         self._asked: set[int] = set()
         self._created: set[int] = set()
-        self._written: set[int] = set()
         """The shards of `expect_installs`. They have no source."""
+        self._written: set[int] = set()
+        """The shards whose INSTALL this object's own writes have recorded."""
         self._turn = trio.Lock()
 
     def expect_installs(self, shards: Iterable[int]) -> None:
