@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import codecs
 import errno
-import fcntl
 import io
 import os
 import re
@@ -147,6 +146,8 @@ def hide_token(token: str) -> None:
 def make_output_private() -> None:
     """If standard output is a regular file, let only its owner use it. Call this before a secret is written there. Fail
     if all users may read the file, and that cannot be changed. Raises `OutputLost` if standard output is closed."""
+    import fcntl  # Windows lacks it, and loads this module before it is told that commands do not run there
+
     try:
         descriptor = sys.stdout.fileno()
         mode = os.fstat(descriptor).st_mode
