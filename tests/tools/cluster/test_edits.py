@@ -249,6 +249,13 @@ def test_no_cluster_is_made_beside_a_file_with_which_it_could_not_start(tmp_path
     assert {path.name for path in tmp_path.iterdir()} == {name, "lock"}
 
 
+def test_a_token_that_lies_there_is_no_longer_readable_by_all(tmp_path):
+    (file := tmp_path / "admin.token").write_text(new_token().text)
+    file.chmod(0o644)
+    prepare_cluster(tmp_path)
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
 def test_a_token_that_lies_there_becomes_the_operators_with_a_word(tmp_path, capsys):
     (tmp_path / "admin.token").write_text((token := new_token()).text)
     assert prepare_cluster(tmp_path).token == token and "admin.token was there already" in capsys.readouterr().err

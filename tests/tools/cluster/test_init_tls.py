@@ -126,8 +126,10 @@ def test_init_adopts_a_token_whose_prefix_fits(tmp_path: Path, options: tuple[st
         file.write_text(text)
         assert init().exit_code == 2 and list(tmp_path.iterdir()) == [file]
     file.write_text(prefix + secret)
+    file.chmod(0o644)
     assert "admin.token was there already" in init().stderr and file.read_text() == prefix + secret
     assert read_settings(tmp_path / "server-1-0.toml").admin == Token.parse(secret).verifier
+    assert file.stat().st_mode & 0o777 == 0o600
     assert "a cluster is made once" in init().stderr
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -71,14 +73,17 @@ def refuse_store_or_peer_directory(folder: Path) -> None:
 
 def check_existing_token_and_ca_files(folder: Path) -> None:
     """Check the existing token and CA files in `folder` that `up` would adopt for a new cluster, such as those of
-    another cluster's client. Warn about adopted tokens, and raise `SettingsError` if no peer could start with these
-    files."""
+    another cluster's client. Make adopted tokens private and warn about them. Raise `SettingsError` if no peer could
+    start with these files."""
     if os.path.lexists(folder / CA_FILE):
         raise SettingsError(f"{folder / CA_FILE} exists, but no cluster: move it away, or name another --dir")
     for name, role in ((SECRET_FILE, "secret"), (TOKEN_FILE, "operator's token")):
         if (path := folder / name).exists():
             with as_settings_errors(path):
                 Token.parse(read_text(path, MAX_TOKEN_FILE_BYTES))
+            if path.stat().st_mode & stat.S_IROTH:  # as `echo` leaves it
+                with suppress(OSError):  # it is another user's, or mounted read-only
+                    path.chmod(0o600)
             warn(f"{path} was there already, and is now the {role} of this cluster")
 
 
