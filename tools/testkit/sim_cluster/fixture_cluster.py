@@ -85,6 +85,8 @@ class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[
         errors = ((group.names.get(peer), error) for group in self._raft_groups() for peer, error in group._died)
         died = [error for who, error in errors if who == name and error not in seen]
         seen.update(died)
+        # The list also has the damage that a start has survived, which is not the cause of a later crash.
+        died = [error for error in died if str(why).endswith(f"{type(error).__name__}: {error}")]
         bugs = (error for error in died if not isinstance(error, StoreError | OSError))
         text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
         end = PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died, is_error=bool(died))
