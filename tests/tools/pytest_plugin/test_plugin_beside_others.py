@@ -137,7 +137,11 @@ def pytest_addoption(parser):
     parser.addoption("--sim_limit", default="theirs")
 """,
     "deep/down/later/test_it.py": """
+async def body(world):
+    pass
+
 def test_it(request, shardkv_sim, shardkv_seed):
+    shardkv_sim(body)
     option = request.config.option
     assert (option.sim_seeds, option.sim_seed, option.sim_limit, option.shrink) == ("x", True, "theirs", False)
     assert request.config.getoption("--sim-twice") is False
