@@ -14,19 +14,8 @@ block. In Trio, use `trio.to_thread.run_sync` if other tasks must go on meanwhil
 
 from __future__ import annotations
 
-from shardkv.tools.inspect.api import (
-    ClusterState,
-    DiskError,
-    Disks,
-    Entry,
-    Event,
-    Operation,
-    Peer,
-    State,
-    Verdict,
-    cluster_state,
-    open,
-)
+from shardkv.tools.inspect.api import ClusterState, Disks, Event, Verdict, cluster_state, open
+from shardkv.tools.inspect.api_peer import DiskError, Entry, Operation, Peer, State
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites
 from shardkv.tools.inspect.messages.peer_starts import Start

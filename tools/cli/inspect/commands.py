@@ -51,7 +51,7 @@ INSPECT_COMMAND_SECTIONS = {
     "All peers": {
         "verify": ("verdict_commands:verify", "List the damage and the losses that the verdict finds, by place."),
         "diff": ("group_commands:diff", "Compare the logs of a group's peers, or two backups."),
-        "config-history": ("group_commands:config_history", "Show each configuration and how it came into force."),
+        "config-history": ("config_commands:config_history", "Show each configuration and how it came into force."),
         "shiviz": ("group_commands:causality", "Write what happened before what, for the viewer ShiViz."),
     },
     "Copies": {

@@ -1,0 +1,103 @@
+"""`shardkv inspect config-history`: the changes of the configuration."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from itertools import pairwise
+from pathlib import Path
+
+import click
+
+from shardkv.tools.cli.common import json_option, print_json
+from shardkv.tools.cli.inspect.commands import (
+    dirs_and_connect_arguments,
+)
+from shardkv.tools.cli.inspect.group_commands import read_traces_or_exit
+from shardkv.tools.common.failure import EXIT_USAGE, fail
+from shardkv.tools.inspect.messages.configs import Configuration, ShardMove
+from shardkv.tools.inspect.text.formatting import (
+    escape_unprintable,
+    format_duration,
+    format_noun_with_numbers,
+    format_ranges,
+    format_time,
+)
+from shardkv.tools.inspect.timeline.merge_events import configurations
+
+
+@click.command(name="config-history")
+@dirs_and_connect_arguments
+@json_option
+def config_history(directories: Sequence[Path], as_json: bool) -> None:
+    """Show each configuration: when it was posted, by which request, which shards moved where, and how long each step
+    took. A change that was cancelled or is not finished says so.
+
+    DIR is the directory of a controller, or of a cluster. The steps of the moves are in the logs of the shard groups.
+
+    \b
+    Example: shardkv inspect config-history shardkv-data
+    --json: one object per configuration: num posted_ms in_force_ms request client seq source committed groups shards
+    finished cancelled (why, or "") cancelled_ms stayed moves_known repair note
+    moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
+    """
+    _, groups, worst = read_traces_or_exit(directories)
+    if 0 not in groups:
+        fail("none of these peers is a controller: only group 0 has the configurations", EXIT_USAGE)
+    for config in configurations(groups):
+        if as_json:
+            print_json(asdict(config))
+        else:
+            click.echo("\n".join(_config_lines(config)))
+    sys.exit(worst)
+
+
+def _config_lines(config: Configuration) -> Iterator[str]:
+    took = "not in force" if not config.finished else f"in force {format_time(config.in_force_ms)}"
+    if config.posted_ms is not None and config.in_force_ms is not None:
+        took += f" (after {format_duration(config.in_force_ms - config.posted_ms)})"
+    sure = "" if config.committed else ", not known to be committed"
+    yield f"configuration {config.num}: posted {format_time(config.posted_ms)}, {took}, from the {config.source}{sure}"
+    by = f"request {config.request}" if config.request else "no request id"
+    yield f"  by {by}" + (f", client {config.client}#{config.seq}" if config.client else "")
+    if config.repair:
+        yield f"  {config.note}"
+    if config.cancelled:
+        when = f" {format_time(config.cancelled_ms)}" if config.cancelled_ms else ""
+        stayed = f"; {format_noun_with_numbers('shard', config.stayed)} did not move" if config.stayed else ""
+        yield f"  cancelled{when}: {escape_unprintable(config.cancelled)}{stayed}"
+    if not config.finished and config.committed:
+        yield "  the change is not finished: the controllers go on with it while they run"
+    if not config.moves_known:
+        yield "  its moves are not known: the configuration before it is missing"
+    ways: dict[tuple[int, int], list[ShardMove]] = {}
+    for step in config.moves:
+        ways.setdefault((step.source, step.target), []).append(step)
+    for (source, target), steps in sorted(ways.items()):
+        names = [f"group {gid}" if gid else "no group" for gid in (source, target)]
+        yield f"  {names[0]} -> {names[1]}: shards {format_ranges(s.shard for s in steps)}"
+        for step in steps:
+            yield f"    shard {step.shard}: {_shard_move_text(step, config)}"
+
+
+def _shard_move_text(step: ShardMove, config: Configuration) -> str:
+    marks = [
+        ("posted", config.posted_ms),
+        ("frozen", step.freeze_ms),
+        ("first rows", step.copy_ms),
+        ("installed", step.install_ms),
+        ("in force", config.in_force_ms),
+        ("deleted", step.delete_ms),
+    ]
+    if step.copy_ms is not None and step.freeze_ms is not None and step.copy_ms < step.freeze_ms:  # a live copy
+        marks[1], marks[2] = marks[2], marks[1]
+    known = [(name, ms) for name, ms in marks if ms is not None]
+    if len(known) < 2 or (step.freeze_ms is None and step.install_ms is None):
+        return "its steps are in none of these logs"
+    # The times may be from two clocks, and a difference negative.
+    texts = [
+        f"{name} {'+' if ms >= before else ''}{format_duration(ms - before)}"
+        for (_, before), (name, ms) in pairwise(known)
+    ]
+    return ", ".join(texts) + (f" ({step.rows} rows)" if step.rows is not None else "")
