@@ -35,8 +35,9 @@ from shardkv.tools.inspect.messages.time_query import KeyRange
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
 from shardkv.tools.inspect.text.time_parser import END_KEYWORD, parse_time
 from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
+from shardkv.tools.inspect.timeline.config_history import configurations
 from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
-from shardkv.tools.inspect.timeline.merge_events import configurations, timeline_events
+from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
 
 

@@ -24,7 +24,7 @@ from shardkv.tools.inspect.text.formatting import (
     format_ranges,
     format_time,
 )
-from shardkv.tools.inspect.timeline.merge_events import configurations
+from shardkv.tools.inspect.timeline.config_history import configurations
 
 
 @click.command(name="config-history")

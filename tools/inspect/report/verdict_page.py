@@ -49,7 +49,8 @@ from shardkv.tools.inspect.report.verdict_text import (
     unrecorded_outage_caveat,
 )
 from shardkv.tools.inspect.text.formatting import escape_unprintable, format_time
-from shardkv.tools.inspect.timeline.merge_events import Event, configurations, timeline_events
+from shardkv.tools.inspect.timeline.config_history import configurations
+from shardkv.tools.inspect.timeline.merge_events import Event, timeline_events
 from shardkv.tools.inspect.timeline.scenario_events import merge_scenario
 
 

@@ -1,6 +1,7 @@
 """What happened in a cluster, and in which order (`inspect timeline` and `config-history`).
 
-merge_events    puts the events of all peers in one order, and lists the configurations
+merge_events    puts the events of all peers in one order
+config_history  lists the configurations, with the steps of their moves
 event           defines an event of the timeline, and its filter
 journal_events  turns the lines of a journal into events
 event_reasons   describes the journal lines that say why something happened

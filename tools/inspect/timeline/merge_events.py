@@ -1,5 +1,4 @@
-"""A cluster's timeline: the events of all peers merged into one order, and each configuration with the steps of its
-moves.
+"""A cluster's timeline: the events of all peers merged into one order.
 
 Events come from the journals and logs of the peers, and are sorted by wall time. Each peer has its own clock. If the
 events prove that a clock went back, or differs from another clock, by more than `CLOCK_SKEW_TOLERANCE_MS`, that becomes
@@ -26,13 +25,12 @@ from heapq import merge
 from itertools import accumulate, pairwise, product
 from math import inf
 
-from shardkv.ctrler.refusals import parse_cancel_cause
 from shardkv.places import peer_name
 from shardkv.raftlog.storage import MAX_JOURNAL_LINES
 from shardkv.tools.inspect.cluster.group_history import GroupHistory, count_later_controller_renewals, group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.commit_proof import CommitStatus
-from shardkv.tools.inspect.messages.configs import Configuration, ShardMove, configuration_from_record
+from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.json_lines import (
     ConfigRecord,
     Elected,
@@ -40,8 +38,6 @@ from shardkv.tools.inspect.messages.json_lines import (
     MembersChanged,
     MoveStepEvent,
     NewEpoch,
-    RepairsRecorded,
-    from_json,
 )
 from shardkv.tools.inspect.text.formatting import (
     escape_unprintable,
@@ -50,6 +46,12 @@ from shardkv.tools.inspect.text.formatting import (
     format_ranges,
 )
 from shardkv.tools.inspect.timeline.clock_offsets import terms_led_ahead_of_wall_clock
+from shardkv.tools.inspect.timeline.config_history import (
+    CANCEL_REASON_TEXTS,
+    config_writes,
+    configurations,
+    unmoved_shards,
+)
 from shardkv.tools.inspect.timeline.event import Event as Event
 from shardkv.tools.inspect.timeline.event_reasons import NO_MAJORITY_CAUSE
 from shardkv.tools.inspect.timeline.journal_events import IMMEDIATE_STEP_DOWN_MS, journal_events, stray_error_event
@@ -153,7 +155,7 @@ def _add_config_to_caught_up_events(group: GroupHistory, journals: Sequence[Even
     """Return `journals`, with each "caught-up" event of a controller extended by the configuration that it had then, if
     the available entries show that."""
     # A configuration comes into force when its put of the record `current` is committed.
-    in_force = [put for put, committed in _config_writes(group) if (put.record, committed) == ("current", "yes")]
+    in_force = [put for put, committed in config_writes(group) if (put.record, committed) == ("current", "yes")]
     # A gap may hide a later configuration, so then only the entries that no peer has lost to compaction count.
     whole_from = max((trace.first for trace in group.traces.values()), default=0) if group.gaps(damaged=True) else 0
 
@@ -238,7 +240,7 @@ def _unlogged_config_events(groups: Mapping[int, GroupHistory], end_ms: int) -> 
     """Yield the configuration events that no log entry provides: steps that only the controllers' state records, and
     changes that never finished."""
     # `_entry_events` has an event for each of these puts, also for one that is not committed.
-    logged_in_force = {put.num for put, _ in _config_writes(groups[0]) if put.record == "current"}
+    logged_in_force = {put.num for put, _ in config_writes(groups[0]) if put.record == "current"}
     for config in configurations(groups):
         for time_ms, kind, text in _change_steps_not_in_log(config, logged_in_force, end_ms):
             yield Event(time_ms, _unknown_leader_name(groups[0]), 0, kind, 0, text)
@@ -395,7 +397,7 @@ def _entries_with_event_text(group: GroupHistory) -> Iterator[tuple[EntryEvent, 
     """
     entries = [(entry, committed) for entry, committed in group.entry_events if not isinstance(entry, ConfigRecord)]
     last_next: ConfigRecord | None = None
-    for entry, committed in sorted([*entries, *_config_writes(group)], key=lambda pair: pair[1] != "yes"):
+    for entry, committed in sorted([*entries, *config_writes(group)], key=lambda pair: pair[1] != "yes"):
         if isinstance(entry, ConfigRecord):
             description = _describe_config_write(entry, last_next)
             # `_describe_config_write` says what is new since this write, so it must be one that took effect.
@@ -475,25 +477,6 @@ _COMMIT_STATUS_SUFFIXES = {
 }
 
 
-def _config_writes(group: GroupHistory) -> Iterator[tuple[ConfigRecord, CommitStatus]]:
-    """Yield (put, commit status) for each put of a controller record in `group`, except those that the available
-    entries show to be refused.
-
-    A put names the version that its controller has read, and versions only grow. So a put is refused if an earlier
-    committed put names that version or a later one.
-    """
-    named_so_far: dict[tuple[str, int], int] = {}
-    for put, committed in group.entry_events:
-        if isinstance(put, ConfigRecord):
-            # Versions are by key. Each old configuration has its own, while `next` and `current` have one each.
-            key = put.record, put.num if put.record == "past" else 0
-            # A put without a version has no condition.
-            if put.version is None or put.version > named_so_far.get(key, -1):
-                yield put, committed
-                if put.version is not None and committed == "yes":
-                    named_so_far[key] = put.version
-
-
 _MOVE_STEP_TEXTS = {
     "note": "its copy begins, and it is still served",
     "freeze": "frozen, for group {gid}",
@@ -524,15 +507,6 @@ def _describe_entry(event: EntryEvent) -> tuple[str, str] | None:
     return None
 
 
-CANCEL_REASON_TEXTS = {
-    "yes": "by an operator",
-    "accept_loss": "by an operator, who accepts that writes are lost",
-    "silence": "a group did not accept its new shards, or has lost its old ones",
-}
-"""The description of each reason for cancelling a configuration change, keyed by the names in
-`config_store.CancelMode`."""
-
-
 def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) -> tuple[str, str] | None:
     """Return the kind and text of the timeline event for a write of a controller record, or None if it makes no event.
 
@@ -544,7 +518,7 @@ def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) ->
     if record.record == "current":
         without = (
             f", without moving {format_noun_with_numbers('shard', stayed)}"
-            if (stayed := _unmoved_shards(asked, record.shards))
+            if (stayed := unmoved_shards(asked, record.shards))
             else ""
         )
         return "in-force", f"configuration {num} is in force{without}"
@@ -563,10 +537,6 @@ def _describe_config_write(record: ConfigRecord, before: ConfigRecord | None) ->
     return "config", f"configuration {num} is posted: {_format_shard_owners(record.shards)}"
 
 
-def _unmoved_shards(asked: Sequence[int], decided: Sequence[int]) -> list[int]:
-    return [shard for shard, (wanted, got) in enumerate(zip(asked, decided, strict=False)) if wanted != got]
-
-
 def _format_shard_owners(shards: Iterable[int]) -> str:
     owners: dict[int, list[int]] = {}
     for shard, gid in enumerate(shards):
@@ -574,145 +544,3 @@ def _format_shard_owners(shards: Iterable[int]) -> str:
     return (
         "; ".join(f"group {gid} has {format_ranges(shards)}" for gid, shards in sorted(owners.items())) or "no shards"
     )
-
-
-def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
-    """Return all configurations that the controllers' logs and states record, in order of their numbers, each with its
-    shard moves if those are known."""
-    # Group 0 is the controllers.
-    if 0 not in groups:
-        return []
-    controllers = groups[0]
-    traces = list(controllers.traces.values())
-    configs = {config.num: config for config in _stored_configs(traces)}
-    _add_logged_changes(configs, controllers)
-    _add_stored_next_config(configs, traces)
-    _mark_configs_made_by_repair(configs, controllers)
-    _add_moves(configs, groups)
-    return [configs[num] for num in sorted(configs)]
-
-
-def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHistory) -> None:
-    """Update `configs` from the controllers' log entries, which are more exact than their stored states."""
-    writes = [(record, committed) for record, committed in _config_writes(controllers) if committed != "no"]
-    # Committed writes come first, because the first post of a number counts.
-    for record, committed in sorted(writes, key=lambda write: write[1] != "yes"):
-        # `next` posts a change, which is shown even while in doubt. `current` puts it in force, but only if committed.
-        if record.record == "next":
-            _apply_write_of_next_change(record, configs, committed == "yes")
-        elif record.record == "current" and committed == "yes":
-            _mark_config_in_force(
-                record, configs.setdefault(record.num, replace(configuration_from_record(record), source="log"))
-            )
-
-
-def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[PeerTrace]) -> None:
-    """Update `configs` from the record `next` in each controller's stored state, because the entries that wrote it may
-    be compacted."""
-    for trace in traces:
-        for state in trace.current:
-            if state.get("next"):  # there is none before the first change
-                change = from_json(ConfigRecord, state["next"])
-                config = configs.setdefault(change.num, configuration_from_record(change))
-                config.stayed = config.stayed or _unmoved_shards(change.shards, config.shards)
-                config.cancelled = config.cancelled or CANCEL_REASON_TEXTS.get(change.cancelled, "")
-
-
-def _mark_configs_made_by_repair(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
-    """Mark the configurations that a rebuild, a recovery or a restore has made."""
-    records = [entry for entry, _ in controllers.entry_events if isinstance(entry, RepairsRecorded)]
-    # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never
-    # posted.
-    latest = max(records, key=lambda record: (record.term, record.index), default=RepairsRecorded([]))
-    for kind, num, text in latest.made:
-        if num in configs:  # a repair is recorded before its change is posted
-            configs[num].repair = kind
-            configs[num].note = escape_unprintable(text)
-
-
-def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupHistory]) -> None:
-    """Fill in the `moves` of each configuration in `configs` whose predecessor is known, with the times of their
-    steps."""
-    steps = _committed_move_steps(groups)
-    for num, config in configs.items():
-        # Configuration 1 is the first, and needs no predecessor.
-        config.moves_known = num == 1 or num - 1 in configs
-        if not config.moves_known:
-            continue
-        unowned = [0] * len(config.shards)  # as before the first configuration
-        old_owners = configs[num - 1].shards if num - 1 in configs else unowned
-        for shard, (source, target) in enumerate(zip(old_owners, config.shards, strict=False)):
-            if source == target:
-                continue
-            at_source = steps.get((source, shard, num), {})
-            at_target = steps.get((target, shard, num), {})
-            install = at_target.get("install")
-            in_order = at_source.get("freeze"), at_target.get("chunk"), install, at_source.get("delete")
-            # A step has no known time if its entry is not available, or has the time 0.
-            times = (None if step is None else step.time_ms or None for step in in_order)
-            move = ShardMove(shard, source, target, *times)
-            move.rows = None if install is None else install.rows
-            config.moves.append(move)
-
-
-def _committed_move_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, MoveStepEvent]]:
-    """Return the committed steps of shard moves, keyed by (group, shard, configuration number) and then by step name.
-    If a step was repeated, the first is kept."""
-    steps: dict[tuple[int, int, int], dict[str, MoveStepEvent]] = {}
-    for gid, group in groups.items():
-        for entry, committed in group.entry_events:
-            if isinstance(entry, MoveStepEvent) and committed == "yes":
-                steps.setdefault((gid, entry.shard, entry.num), {}).setdefault(entry.step, entry)
-    return steps
-
-
-def _stored_configs(traces: Sequence[PeerTrace]) -> Iterator[Configuration]:
-    """Yield the configurations in the controllers' states."""
-    in_force = max((state["num"] for trace in traces for state in trace.current), default=0)
-    for trace in traces:
-        for record in trace.stored:
-            finished = record.num <= in_force  # a configuration is stored in the history before it comes into force
-            # A stored time of 0 is unknown.
-            config = replace(configuration_from_record(record), posted_ms=record.time_ms or None, finished=finished)
-            config.in_force_ms = (record.end_ms or None) if finished else None
-            # `why` is empty unless the change was cancelled. It names no cause if an operator did that.
-            config.cancelled = parse_cancel_cause(record.why) or (CANCEL_REASON_TEXTS["yes"] if record.why else "")
-            yield config
-
-
-def _apply_write_of_next_change(record: ConfigRecord, configs: dict[int, Configuration], committed: bool) -> None:
-    """Update `configs` for a write of the record `next`, which either posts a change or records a later step of it. The
-    log may begin after the post."""
-    config = configs.setdefault(record.num, configuration_from_record(record, committed))
-    # `next` is written again to allow installs, and to cancel the change. A repair may allow installs in its post
-    # already, which then passes for a later step: the time of its post comes from the record, and not from the entry.
-    is_post = not record.installs and not record.cancelled
-    # Two requests may post one number, and the first counts. The source is "log" once its post was seen here.
-    lost_its_race = config.request != record.request
-    is_repeated_post = is_post and config.source == "log"
-    if lost_its_race or is_repeated_post:
-        return
-    if is_post:
-        config.source = "log"
-        config.posted_ms = record.time_ms or None
-        config.client = record.client
-        # A put outside a client's session has no sequence number.
-        config.seq = record.seq if record.client else None
-    # A post in doubt is marked by `config.committed`. A cancellation has no such mark, so it must be certain.
-    if record.cancelled and committed:
-        config.cancelled = CANCEL_REASON_TEXTS[record.cancelled]
-        # A change can be cancelled again, to accept a loss. The first time counts.
-        config.cancelled_ms = config.cancelled_ms or record.time_ms or None
-    config.stayed = _unmoved_shards(record.shards, config.shards)
-
-
-def _mark_config_in_force(record: ConfigRecord, known: Configuration) -> None:
-    """Update the configuration `known` for a committed write of the record `current`, which puts it in force."""
-    known.in_force_ms = record.time_ms or known.in_force_ms
-    known.finished = True
-    known.stayed = known.stayed or _unmoved_shards(known.shards, record.shards)
-    # The cancel may be compacted. And a shard stays without one if its keys would belong to no group.
-    if known.stayed and not known.cancelled:
-        known.cancelled = "not all shards could move"
-    known.groups = record.groups
-    known.shards = record.shards
