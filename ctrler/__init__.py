@@ -27,6 +27,8 @@ A usual change passes through these modules, in this order:
 They use these modules:
 
     config_store    defines the format of each record, and the stores that can keep the records
+    record_table    says how each record is decoded, and whether a backup, a rebuild or a recovery carries it
+    record_words    describes each record for `shardkv inspect`
     records         reads the records, writes them conditionally, and stores the outcomes of requests
     running_change  reads and updates the record `next` while the shards move
     move_types      defines a move, the step that the status shows, and the errors that end an attempt

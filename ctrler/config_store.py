@@ -18,6 +18,8 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
     repairs           see `shardkv.ctrler.repairs`
     restoring         see `shardkv.ctrler.first_change`
 
+Each record also has a row in `shardkv.ctrler.record_table`.
+
 * The shards in `next` are those that their target groups may already serve. A shard is added before the first INSTALL
   is sent for it, and after its probe. Many that are created empty are added together. `cancelled` is a `CancelMode`.
   Both only grow, and no shard is added after the change was cancelled.
@@ -62,26 +64,30 @@ NEXT_CHANGE_KEY = "next"
 CURRENT_CONFIG_KEY = "current"
 CLEANUP_KEY = "cleaned"
 TOKENS_KEY = "tokens"
+CONFIG_KEY_PREFIX = "config/"
+GIVEN_UP_KEY_PREFIX = "given-up/"
+REQUEST_KEY_PREFIX = "request/"
+ADDRESSES_KEY_PREFIX = "addresses/"
 
 
 def config_key(num: int) -> str:
     """Return the key of configuration `num` in the history. Leading zeros make the keys sort like the numbers."""
-    return f"config/{num:015d}"
+    return f"{CONFIG_KEY_PREFIX}{num:015d}"
 
 
 def given_up_key(num: int) -> str:
     """Return the key of the shards that change `num` takes back from lost targets."""
-    return f"given-up/{num:015d}"
+    return f"{GIVEN_UP_KEY_PREFIX}{num:015d}"
 
 
 def request_outcome_key(request: bytes) -> str:
     """Return the key of a request's outcome."""
-    return f"request/{request.hex()}"
+    return f"{REQUEST_KEY_PREFIX}{request.hex()}"
 
 
 def addresses_key(gid: int) -> str:
     """Return the key of a group's addresses and identity."""
-    return f"addresses/{gid:010d}"
+    return f"{ADDRESSES_KEY_PREFIX}{gid:010d}"
 
 
 class CancelMode(IntEnum):

@@ -62,6 +62,7 @@ from shardkv.ctrler.first_change import (
 )
 from shardkv.ctrler.groups import fetch_held_shards_reply
 from shardkv.ctrler.move_types import ChangeOutdated, ChangeOver, Move, MoveStep, SourceEmptied, UnexpectedReply
+from shardkv.ctrler.record_table import updates_for_repair
 from shardkv.ctrler.records import ConfigState, Records, config_num_or_raise
 from shardkv.ctrler.refusals import format_cancelled_refusal
 from shardkv.ctrler.repairs import (
@@ -570,7 +571,9 @@ class Controller:
     async def post_repair(
         self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int]
     ) -> ConfigState:
-        """Add `repair` to the record `repairs`, and post its change to `config`. Return the state for `finish_repair`.
+        """Fit the records to `repair`, and post its change to `config`. Return the state for `finish_repair`.
+
+        `shardkv.ctrler.record_table` has the updates. One of them adds `repair` to the record `repairs`.
 
         The change will wait until the operator's program has installed the shards in `copied`. All other shards must
         already be where `config` puts them. Raises `Maybe` if another change came first.
@@ -578,7 +581,8 @@ class Controller:
         state = await self.read_state()
         if state.running is not None or state.current.num != repair.after:
             raise Maybe("another change came first; ask again")
-        await self.change_repairs(lambda repairs: repairs.with_repair(repair))
+        for key, update in updates_for_repair(repair):
+            await self.records.update(key, partial(update, repair, config))
         posted = await self._put_next(state, Change(config, request, installs=copied))
         if posted is None:
             raise Maybe("another change came first; ask again")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from shardkv.config import NO_OWNER_GID, ShardConfig
+from shardkv.number_lists import format_group
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
@@ -316,7 +316,7 @@ def _format_move_step_command(command: Command) -> str:
     """Describe a command that the controllers send to a group. Return "" for any other."""
     match command:
         case Freeze(shard, num, gid):
-            return f"freeze shard {shard} for {_format_group(gid)} (change {num})"
+            return f"freeze shard {shard} for {format_group(gid)} (change {num})"
         case InstallChunk(shard, num, _, entries):
             return f"copy shard {shard}: {_format_chunk(entries)} (change {num})"
         case Note(shard, num):
@@ -386,134 +386,36 @@ def _format_live_copy_chunk(chunk: LiveChunk) -> str:
     return text if is_live_position(chunk.reached) else f"{text}, up to the freeze"
 
 
-def _format_group(gid: int) -> str:
-    return "no group" if gid == NO_OWNER_GID else f"group {gid}"
-
-
 # --- the controllers' records ----------------------------------------------------------------------------------------
 
 
 class _ControllerRecordFormatter:
-    """A formatter for the records of `shardkv.ctrler.config_store`. It remembers their previous contents, so as to
+    """A formatter for the records of `shardkv.ctrler.record_table`. It remembers their previous contents, so as to
     describe only what has changed."""
 
     def __init__(self) -> None:
-        from shardkv.ctrler import config_store, first_change, repairs  # which loads Trio
+        from shardkv.ctrler.record_table import decode_record  # which loads Trio
 
-        self._store, self._repairs, self._first = config_store, repairs, first_change
-        self._change: config_store.Change | None = None
-        self._current: ShardConfig | None = None
+        self._decode = decode_record
+        self._earlier: dict[str, Any] = {}
         self._versions: dict[bytes, int] = {}
 
     def format_put(self, put: Put) -> str:
         """Describe the put of a record. Return "" for any other put."""
-        # A controller writes only a version that it has read. So of several puts for one version, the first one counts.
-        late = put.version is not None and put.version <= self._versions.get(put.key, -1)
-        before = self._change, self._current
         with suppress(CodecError, ValueError, TypeError):
-            text = self._format_record(put.key.decode(), put.value)
-            if text and late:
-                self._change, self._current = before
-                return (
-                    f"{' '.join(text.split()[:2]).rstrip(':')}: too late, another write of {put.key.decode()} was first"
-                )
-            if text and put.version is not None:
+            if (record := self._decode(put.key, put.value)) is None:
+                return ""
+            text = record.spec.words(record.name, record.value, self._earlier)
+            if put.version is not None:
+                # A controller writes only a version that it has read. So of several puts for one version, the first
+                # one counts.
+                if put.version <= self._versions.get(put.key, -1):
+                    subject = " ".join(text.split()[:2]).rstrip(":")
+                    return f"{subject}: too late, another write of {put.key.decode()} was first"
                 self._versions[put.key] = put.version
+            self._earlier[record.kind] = record.value
             return text
         return ""
-
-    def _format_record(self, key: str, value: bytes) -> str:
-        store = self._store
-        kind, _, rest = key.partition("/")
-        if key == store.NEXT_CHANGE_KEY:
-            return self._format_next_config(value)
-        if key == store.CURRENT_CONFIG_KEY:
-            config = self._current = store.unpack_config(value)
-            return f"change {config.num} ends, configuration {config.num} is in force: {_format_owners(config)}"
-        if key == store.CLEANUP_KEY:
-            num, tasks = store.unpack_cleanup(value)
-            left = f", except for {format_noun_with_numbers('shard', {task.shard for task in tasks})}" if tasks else ""
-            return f"change {num} cleaned up{left}"
-        if key == store.TOKENS_KEY:
-            grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
-            return f"tokens are now: {', '.join(grants) or 'none'}"
-        if key == self._repairs.REPAIRS_KEY:
-            return self._format_repair(value)
-        if key == self._first.RESTORE_IN_PROGRESS_KEY:
-            source = self._first.unpack_restore_in_progress(value)[0]
-            return f"a restore begins: {escape_unprintable(source)}"
-        # The other records exist once for each change, request or group: "config/NUM", "request/ID", "addresses/GID".
-        if kind == "given-up":
-            shards = format_noun_with_numbers("shard", store.unpack_given_up(value))
-            return f"change {int(rest)} gives up the target's writes to {shards}"
-        if kind == "config":
-            return f"change {store.unpack_past_config(value).config.num} recorded in the history"
-        if kind == "request":
-            num, why = store.unpack_outcome(value)
-            # `why` is empty unless the change was cancelled.
-            return f"change {num}: request {rest[:8]} " + (f"failed: {why}" if why else "succeeded")
-        if kind == "addresses":
-            # None: whichever cluster has written it.
-            addresses, identity = store.unpack_addresses_and_identity(value, None)
-            # The identity is 0 if none is recorded.
-            known = f"; its identity is {identity:016x}" if identity else ""
-            return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}{known}"
-        return ""
-
-    def _format_repair(self, value: bytes) -> str:
-        epoch, retired, _, made, asked = self._repairs.unpack_repairs(value)
-        text = f"repairs: epoch {epoch}, given up: {format_noun_with_numbers('group', retired)}"
-        if made:
-            text += f"; the last one is change {made[-1].num}, {made[-1].text}"
-        if asked:
-            text += f"; request {asked[-1].id.hex()[:8]}: {asked[-1]}"
-        return text
-
-    def _format_next_config(self, value: bytes) -> str:
-        change = self._store.unpack_change(value)
-        before, self._change = self._change, change
-        num = change.config.num
-        # The record is written again as its change goes on. That of another change says nothing about what is new.
-        if before is not None and before.config.num != num:
-            before = None
-        if change.cancelled:
-            # An operator's plain cancellation needs no further words.
-            why = {
-                "SILENCE": ": a group did not accept its shard, or has lost it",
-                "ACCEPT_LOSS": ", accepting the loss of writes",
-            }
-            return f"change {num} cancelled{why.get(change.cancelled.name, '')}"
-        if change.installs:
-            # The controller adds a shard to this set before it sends the INSTALL, so only the new ones are named.
-            new = change.installs - (before.installs if before else frozenset())
-            return f"change {num}: {format_noun_with_numbers('shard', new)} may now be installed"
-        # Moves can be named only if the preceding configuration is known. Its entry may be compacted, or not read.
-        old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
-        if old is not None and old.num == num - 1:
-            return f"change {num} posted: {_format_config_change(old, change.config)}"
-        return f"change {num} posted: {_format_owners(change.config)}"
-
-
-def _format_owners(config: ShardConfig) -> str:
-    gids = sorted({*config.groups, *config.shards})
-    return "; ".join(
-        f"{_format_group(gid)} has {format_noun_with_numbers('shard', config.shards_of(gid))}" for gid in gids
-    )
-
-
-def _format_config_change(old: ShardConfig, new: ShardConfig) -> str:
-    parts = [f"group {gid} joins" for gid in sorted(new.groups.keys() - old.groups.keys())]
-    parts += [f"group {gid} leaves" for gid in sorted(old.groups.keys() - new.groups.keys())]
-    ways: dict[tuple[int, int], list[int]] = {}
-    for shard, (source, target) in enumerate(zip(old.shards, new.shards, strict=True)):
-        if source != target:
-            ways.setdefault((source, target), []).append(shard)
-    for (source, target), shards in sorted(ways.items()):
-        parts.append(
-            f"{format_noun_with_numbers('shard', shards)}{f' from group {source}' if source else ''} to "
-            f"{_format_group(target)}"
-        )
-    return "; ".join(parts) or "no shard moves"
 
 
 # --- outcomes --------------------------------------------------------------------------------------------------------

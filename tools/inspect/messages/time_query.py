@@ -62,14 +62,14 @@ class DiskEnd:
 @dataclass(frozen=True)
 class ControllerStateAtTime:
     """The configuration at the time asked for (`num`, `owners`). The rest is as of the end of a controller's log: the
-    highest configuration number, the size of each group, and the record `tokens` in hex."""
+    highest configuration number, the size of each group, and the records that a backup carries, in hex by key."""
 
     num: int = 0
     owners: tuple[int, ...] = ()
     shard_count: int | None = None
     highest: int = 0
     sizes: tuple[int, ...] = ()
-    tokens: str = ""
+    carried: dict[str, str] = field(default_factory=dict)
     first_owners: tuple[int, ...] = ()
     """The owner of each shard in the oldest known configuration, if the requested time is before that configuration."""
 

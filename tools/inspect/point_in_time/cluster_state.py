@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryFile
 from typing import IO, NamedTuple
 
-from shardkv.ctrler.config_store import unpack_grants
+from shardkv.ctrler.record_table import carried_records
 from shardkv.machine.versioned import decode_row
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup.file import Header, is_backup, open_backup
@@ -372,6 +372,7 @@ class _ClusterQuery:
         disks, controllers = list(self._disks.values()), self._controllers
         # Without controllers, only the given groups show the sizes.
         sizes = controllers.sizes or [len(group.voters) for group in self._groups.values()]
+        carried = [spec for spec in carried_records("point_in_time") if spec.key in controllers.carried]
         return Header(
             bytes.fromhex(disks[0].cluster),
             self._query.shards,
@@ -379,8 +380,8 @@ class _ClusterQuery:
             # A backup must not claim a time after the end of the disks.
             min(self._query.at_ms or max(disk.written_ms for disk in disks), end_ms),
             (len(self._group_0.voters) if self._group_0 else 0, len(sizes), max(sizes, default=0)),
-            unpack_grants(bytes.fromhex(controllers.tokens)) if controllers.tokens else (),
-            missing,
+            missing=missing,
+            **{spec.kind: spec.unpack(bytes.fromhex(controllers.carried[spec.key])) for spec in carried},
         )
 
     def _token_notes(self, header: Header) -> Iterator[str]:

@@ -13,11 +13,11 @@ from typing import IO
 from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
     NEXT_CHANGE_KEY,
-    TOKENS_KEY,
     unpack_change,
     unpack_config,
     unpack_past_config,
 )
+from shardkv.ctrler.record_table import carried_records
 from shardkv.machine import versioned
 from shardkv.machine.shards import State, arrival_config_num, recorded_shards, shard_key_prefix
 from shardkv.raftlog.codec import CodecError
@@ -109,7 +109,9 @@ def controllers_at(directory: Path, at_ms: int | None) -> Row:
                 # A change that is posted and not yet in force has used its number too.
                 highest=max(latest.num, unpack_change(change).config.num if change else 0),
                 sizes=tuple(map(len, latest.groups.values())),
-                tokens=(value(TOKENS_KEY) or b"").hex(),
+                carried={
+                    spec.key: held.hex() for spec in carried_records("point_in_time") if (held := value(spec.key))
+                },
                 # For a time before the oldest configuration, the caller uses its groups to suggest a time that works.
                 first_owners=past.config.shards if past and not in_force else (),
             )

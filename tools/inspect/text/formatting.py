@@ -5,11 +5,13 @@ from __future__ import annotations
 
 import re
 from codecs import utf_8_decode
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
+
+from shardkv.number_lists import format_noun_with_numbers as format_noun_with_numbers
+from shardkv.number_lists import format_ranges as format_ranges
 
 Row = dict[str, Any]
 """One JSON object in the result of a query, as `--json` prints it."""
@@ -39,17 +41,6 @@ def format_duration(ms: int | None) -> str:
     if abs(ms) >= 7_200_000:
         return f"{ms / 3_600_000:.1f} h"
     return f"{ms} ms" if abs(ms) < 1000 else f"{ms / 1000:.1f} s"
-
-
-def format_ranges(numbers: Iterable[int]) -> str:
-    """List numbers in order, with consecutive ones joined: "0-3, 7"."""
-    found: list[list[int]] = []
-    for number in sorted(numbers):
-        if found and found[-1][1] + 1 == number:
-            found[-1][1] = number
-        else:
-            found.append([number, number])
-    return ", ".join(str(a) if a == b else f"{a}-{b}" for a, b in found)
 
 
 def format_position(at: tuple[int, int]) -> str:
@@ -87,15 +78,6 @@ def escape_unprintable(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
-
-
-def format_noun_with_numbers(noun: str, numbers: Iterable[int]) -> str:
-    """Name numbered things: "shard 1", "shards 1 and 3", "shards 0-3, 7 and 9", "no shard"."""
-    found = sorted(numbers)
-    if len(found) < 2:
-        return f"{noun} {found[0]}" if found else f"no {noun}"
-    parts = [str(number) for number in found] if len(found) == 2 else format_ranges(found).split(", ")
-    return f"{noun}s {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else f"{noun}s {parts[0]}"
 
 
 _UNQUOTED_WORD_PATTERN = re.compile(r"[\w@%+:./{}#-]+")
