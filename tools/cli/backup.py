@@ -113,6 +113,9 @@ def _given_options(*options: str) -> list[str]:
     metavar="GID",
     help="Leave out the shards of this group, because it is down. Repeat it for each group.",
 )
+@click.option(
+    "--accept-loss", is_flag=True, help="With --from or --at: save what the disks have, even if writes may be missing."
+)
 @DEADLINE_OPTION
 @location_options
 @json_option
@@ -122,6 +125,7 @@ def backup(
     disks: tuple[Path, ...],
     at: str | None,
     without: tuple[int, ...],
+    accept_loss: bool,
     deadline: float,
     folder: Path,
     connect: str | None,
@@ -134,7 +138,8 @@ def backup(
 
     If FILE is -, the backup goes to standard output, through a temporary file, and the summary to standard error.
 
-    With --from or --at it reads peers' directories instead, and needs no token. It warns if writes may be missing.
+    With --from or --at it reads peers' directories instead, and needs no token. If those disks are too few or may be
+    old, or if a group's clock was wrong at that time, it saves nothing and exits with 3, unless you give --accept-loss.
 
     \b
     Examples: shardkv backup monday.backup
@@ -152,6 +157,8 @@ def backup(
     in_folder = not disks and store is None and connect is None and has_embedded_store(folder)
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", EXIT_USAGE)
+    if accept_loss and not disks and at is None:
+        fail("--accept-loss needs --from or --at: any other backup has every acknowledged write", EXIT_USAGE)
     if piped := file == STDIO_PATH:
         _refuse_output_with_other_bytes()
         make_output_private()
@@ -161,7 +168,7 @@ def backup(
         # --at needs the peers' logs, so even without --from it reads directories.
         if disks or at is not None:
             _refuse_conflicting_sources(disks, connect)
-            totals, warnings = _back_up_disks(disks or (folder,), target, at, without, progress)
+            totals, warnings = _back_up_disks(disks or (folder,), target, at, without, progress, accept_loss)
         elif in_folder:
             totals = _back_up_embedded_store(folder, target, progress)
         elif store is None:
@@ -219,12 +226,14 @@ def _back_up_disks(
     at: str | None,
     without: tuple[int, ...],
     progress: ByteProgressCallback,
+    accept_loss: bool,
 ) -> tuple[Totals, list[str]]:
+    from shardkv.tools.cli.inspect.commands import recorded_doubts
     from shardkv.tools.cli.inspect.time_options import resolve_time_option
     from shardkv.tools.recovery.disk_backup import back_up_disks
 
     at_ms = resolve_time_option("--at", at, disks)
-    return back_up_disks(disks, file, at_ms, without, progress)
+    return back_up_disks(disks, file, at_ms, without, progress, doubts=recorded_doubts(), accept_loss=accept_loss)
 
 
 def _back_up_embedded_store(folder: Path, file: BackupTarget, progress: ByteProgressCallback) -> Totals:

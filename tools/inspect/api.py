@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 import operator
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from pathlib import Path
 from types import MappingProxyType
-from typing import Literal
+from typing import Literal, TypeVar
 
 from shardkv.config import ShardConfig
 from shardkv.tools.inspect.api_peer import DiskError, Peer, as_disk_errors, is_controller_disk, make_peer
-from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, open_doubts
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
@@ -33,12 +32,44 @@ from shardkv.tools.inspect.messages.configs import shard_config_of
 from shardkv.tools.inspect.messages.peer_starts import Start
 from shardkv.tools.inspect.messages.time_query import KeyRange
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
-from shardkv.tools.inspect.text.time_parser import END_KEYWORD, parse_time
+from shardkv.tools.inspect.text.time_parser import is_wall_time, parse_time
 from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
 from shardkv.tools.inspect.timeline.config_history import configurations
 from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
+
+T = TypeVar("T")
+
+
+class Listing(tuple[T, ...]):  # a subclass of tuple cannot have slots
+    """A tuple of results that also says what it may lack. Check `limits` before you rely on it."""
+
+    limits: tuple[str, ...] = ()
+    """Why the disks cannot vouch for the results: they are too few, damaged or old, or a group's clock was wrong at a
+    given time. Empty if they can."""
+    notes: tuple[str, ...] = ()
+    """Remarks that do not put the results in doubt, such as the point at which a record begins."""
+
+
+def _listing(
+    items: Iterable[T], doubts: Sequence[Doubt], limits: Iterable[str] = (), notes: Iterable[str] = ()
+) -> Listing[T]:
+    """Return `items` with their `doubts`, and with the further `limits` and `notes` that the caller has found."""
+    found = Listing(items)
+    found.limits = (*open_doubts(doubts), *limits)
+    found.notes = (*(doubt.text for doubt in doubts if doubt.is_remark), *notes)
+    return found
+
+
+def _damage_in(traces: Iterable[PeerTrace]) -> list[str]:
+    return [f"{trace.place}: {gap['text']}" for trace in traces for gap in trace.gaps]
+
+
+def _clock_doubts(
+    paths: Sequence[Path], time: datetime | float | str | None, time_ms: int | None, gid: int | None = None
+) -> list[str]:
+    return clock_warnings(paths, time_ms, gid) if time is not None and time_ms and is_wall_time(time) else []
 
 
 @dataclass(frozen=True)
@@ -52,6 +83,8 @@ class Verdict:
     """The faults come first, and the notes last."""
     suspects: tuple[str, ...]
     """The names of the directories that a fault points to."""
+    notes: tuple[str, ...] = ()
+    """Which entries could not be compared between the peers, for example because they are compacted."""
 
 
 @dataclass(frozen=True)
@@ -109,23 +142,22 @@ class Disks:
     """Further peer directories inside `directory` that are not in `peers`, such as the old disks of removed peers. Pass
     one to `open` to read it."""
 
-    def configurations(self) -> tuple[ShardConfig, ...]:
+    def configurations(self) -> Listing[ShardConfig]:
         """Return the configurations that have been in force, oldest first, as the controllers' disks show them.
 
-        The logger ``shardkv`` warns if those disks are too few, old or forked. Raises `DiskError` if no controller can
-        be read.
+        The result has `limits` if those disks are too few, old or forked. Raises `DiskError` if no controller can be
+        read.
         """
         places = [peer.directory for peer in self.peers.values() if peer.gid == 0]
         with as_disk_errors():
             traces = readable_traces(places) or [*map(read_trace, places)]  # which raises the reason
         if not any(is_controller_disk(trace.head) for trace in traces):
             raise DiskError(f"{self.directory} has no controller that can be read")
-        self._warn_of_doubts(0)
-        return tuple(shard_config_of(one) for one in configurations(group_histories(traces)) if one.finished)
+        found = (shard_config_of(one) for one in configurations(group_histories(traces)) if one.finished)
+        return _listing(found, self._available().given_peer_doubts(0), _damage_in(traces))
 
-    def _warn_of_doubts(self, gid: int | None) -> None:
-        for remark in format_doubts(AvailableDisks(discover_peers([self.directory])).given_peer_doubts(gid)):
-            logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, remark)
+    def _available(self) -> AvailableDisks:
+        return AvailableDisks(discover_peers([self.directory]))
 
     def timeline(
         self,
@@ -133,50 +165,39 @@ class Disks:
         since: datetime | float | str | None = None,
         until: datetime | float | str | None = None,
         gid: int | None = None,
-    ) -> tuple[Event, ...]:
+    ) -> Listing[Event]:
         """Return the events of ``inspect timeline`` in order: of all groups, or of group `gid`.
 
         `since` and `until` are times as for `cluster_state`. A crash is included if it may have happened between them.
-        The logger ``shardkv`` warns of disks and entries that cannot be read, of trimmed journals, and if a group's
-        clock differed from the wall clock at one of the two times. Raises `DiskError` if no peer (with `gid`, no peer
-        of that group) can be read.
+        The result has `limits` if a voter's disk is missing, damaged or old, or if a group's clock differed from the
+        wall clock at one of the two times. Raises `DiskError` if no peer (with `gid`, no peer of that group) can be
+        read.
         """
         gid = None if gid is None else operator.index(gid)
+        disks = self._available()
         with as_disk_errors():
-            traces, old = self._read_traces()
+            traces = readable_traces(disks.scope.places)
+            old = old_disk_traces(readable_traces(disks.scope.aside), traces)
         if not any(gid in (None, trace.gid) for trace in (*traces, *old)):
             of_group = "" if gid is None else f" of group {gid}"
             raise DiskError(f"{self.directory} has no peer{of_group} that can be read")
-        self._warn_of_doubts(gid)
         found = timeline_events(traces, old)
         since_ms, until_ms = (_time_bound_ms(time, last_event_time(found)) for time in (since, until))
+        limits = _damage_in([trace for trace in traces if gid in (None, trace.gid)])
         for name, time, time_ms in (("since", since, since_ms), ("until", until, until_ms)):
-            if time_ms is not None and time != END_KEYWORD:
-                for warning in clock_warnings([self.directory], time_ms, gid):
-                    logging.getLogger("shardkv").warning("shardkv: %s: %s: %s", self.directory, name, warning)
-        if trimmed := describe_trimmed_traces([*traces, *old], gid, since_ms):
-            logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, trimmed)
+            limits += (f"{name}: {text}" for text in _clock_doubts([self.directory], time, time_ms, gid))
+        unread = {*disks.scope.places, *disks.scope.aside} - {trace.place for trace in (*traces, *old)}
+        notes = [f"{place} cannot be read" for place in sorted(unread)]
+        notes += (gap for group in group_histories(traces).values() for gap in group.gaps(damaged=False))
+        notes += filter(None, [describe_trimmed_traces([*traces, *old], gid, since_ms)])
         found = filter_events(found, since_ms, until_ms, gid)
-        return tuple(Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
-
-    def _read_traces(self) -> tuple[list[PeerTrace], list[PeerTrace]]:
-        """Return the traces of the current disks and those of the old disks. Log a warning for whatever cannot be
-        read."""
-        scope = discover_peers([self.directory])
-        traces, old = readable_traces(scope.places), readable_traces(scope.aside)
-        unread = {*scope.places, *scope.lost, *scope.aside} - {trace.place for trace in (*traces, *old)}
-        gaps = [f"{place} cannot be read" for place in sorted(unread)]
-        gaps += (gap for group in group_histories(traces).values() for gap in group.gaps(damaged=True))
-        for gap in gaps:
-            logging.getLogger("shardkv").warning("shardkv: %s: the timeline may be incomplete: %s", self.directory, gap)
-        return traces, old_disk_traces(old, traces)
+        events = (Event(*(getattr(event, key.name) for key in fields(Event))) for event in found)
+        return _listing(events, disks.event_doubts(gid), limits, notes)
 
     def verdict(self) -> Verdict:
         """Check every record, and compare the peers. What cannot be read is a finding, not an error."""
         found = judge([self.directory])
-        for gap in found.gaps:
-            logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, gap)
-        return Verdict(found.result, found.findings, found.suspects)
+        return Verdict(found.result, found.findings, found.suspects, found.gaps)
 
     def lost_writes(self, *others: str | os.PathLike[str]) -> LostWrites:
         """Find the committed writes that a disk holds and the cluster has lost.
@@ -222,9 +243,10 @@ class ClusterState:
     expires_ms: Mapping[bytes, int]
     """For each key with a ttl: when it expires, in ms since 1970."""
     limits: tuple[str, ...]
-    """Why acknowledged writes may be missing. Empty if the disks prove the answer."""
+    """Why acknowledged writes may be missing, or why the answer may be for another time: a group's clock differed from
+    the wall clock. Empty if the disks prove the answer."""
     notes: tuple[str, ...]
-    """Other warnings, such as directories that were not read, or a group's clock that differed from the wall clock."""
+    """Other warnings, such as directories that were not read."""
     at_ms: int | None = field(default=None, compare=False)
     """The time that `at` was interpreted as, in ms since 1970. None for the end of the disks, and for a backup."""
 
@@ -249,5 +271,5 @@ def cluster_state(
             values[row.key] = row.value, row.version
             if row.expires_ms:
                 expiries[row.key] = row.expires_ms
-    notes = (*found.notes, *(clock_warnings(places, at_ms) if at_ms else ()))
-    return ClusterState(MappingProxyType(values), MappingProxyType(expiries), tuple(found.limits), notes, at_ms)
+    limits = (*found.limits, *_clock_doubts(places, at, at_ms))
+    return ClusterState(MappingProxyType(values), MappingProxyType(expiries), limits, tuple(found.notes), at_ms)

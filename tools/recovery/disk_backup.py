@@ -8,6 +8,7 @@ from pathlib import Path
 from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW_POSITION_PREFIX, fill_page
 from shardkv.tools.backup.file import ByteProgressCallback, CheckingWriter, ShardHead, Totals, no_progress
 from shardkv.tools.backup.target import BackupTarget, open_backup_target
+from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.inspect.messages.time_query import KeyRange, ShardAtTime
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
 from shardkv.wire.limits import MAX_PAGE_BYTES, MAX_SHARD_PAGE_ROWS
@@ -19,14 +20,23 @@ def back_up_disks(
     at_ms: int | None,
     without: Collection[int] = (),
     progress: ByteProgressCallback = no_progress,
+    *,
+    doubts: Sequence[str] = (),
+    accept_loss: bool = False,
 ) -> tuple[Totals, list[str]]:
     """Write a backup of the peer directories `paths` to the new `file`, as of the time `at_ms`, or of their latest
-    state if that is None. Return the backup's totals and a list of warnings. Raises the same errors as `cluster_at` and
-    `AtomicBackupFile`."""
+    state if that is None. Return the backup's totals and a list of warnings.
+
+    Without `accept_loss`, raises `Failure` if the disks cannot vouch for that state, or if the caller has `doubts`
+    about the time. Also raises the errors of `cluster_at` and `AtomicBackupFile`.
+    """
     with (
         open_backup_target(file) as new,
         cluster_at(paths, at_ms, KeyRange(), for_backup=True, without=without) as found,
     ):
+        if (why := "; ".join([*found.limits, *doubts])) and not accept_loss:
+            advice = "Give more or newer disks, or another time. --accept-loss saves what these disks have"
+            fail(f"nothing was saved, because writes may be missing: {why}. {advice}", EXIT_UNREACHABLE)
         writer = CheckingWriter(new.stream, found.header)
         for shard in range(found.header.shards):
             copy = found.copies.get(shard, ShardAtTime(shard))

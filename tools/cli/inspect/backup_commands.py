@@ -11,7 +11,7 @@ from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.cli.common import print_json
-from shardkv.tools.cli.inspect.commands import print_rows
+from shardkv.tools.cli.inspect.commands import print_rows, record_doubts
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, warn
 from shardkv.tools.common.json_rows import text_or_base64_field
 from shardkv.tools.common.words import pluralize
@@ -85,9 +85,8 @@ def diff_backups(first: Path, second: Path, as_json: bool) -> int:
         click.echo(f"-- keys: {amounts or 'none'}. Versions and access tokens are not compared")
         for limit in limits:
             click.echo(escape_unprintable(f"-- not known: {limit}"))
-    if differs:
-        return EXIT_NEGATIVE
-    return EXIT_UNREACHABLE if limits else 0
+    record_doubts(limits)
+    return EXIT_NEGATIVE if differs else 0
 
 
 def _show_change(found: KeyChange, as_json: bool) -> None:

@@ -65,19 +65,39 @@ INSPECT_COMMAND_SECTIONS = {
 format."""
 
 
+def record_doubts(doubts: Iterable[str]) -> None:
+    """Record why the disks cannot vouch for the answer of the running command. The command goes on, and prints its
+    answer and these reasons itself. It then exits with `EXIT_UNREACHABLE` instead of 0."""
+    recorded_doubts().extend(doubts)
+
+
+def recorded_doubts() -> list[str]:
+    """Return all that the running command has passed to `record_doubts`."""
+    doubts: list[str] = click.get_current_context().meta.setdefault("shardkv.doubts", [])
+    return doubts
+
+
 class _InspectGroup(LazyGroup):
     """The click group of `shardkv inspect`, which runs `verdict` when it is given a path instead of a subcommand."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the subcommand. If it is given `--dir`, which most commands outside of `inspect` accept, explain that the
-        directory is an argument here."""
+        """Run the subcommand, and turn its success into `EXIT_UNREACHABLE` if it has called `record_doubts` with any.
+
+        If it is given `--dir`, which most commands outside of `inspect` accept, explain that the directory is an
+        argument here.
+        """
         try:
-            return super().invoke(ctx)
+            super().invoke(ctx)
+        except SystemExit as end:
+            if end.code:  # a proven fault stays one, whatever else is not known
+                raise
         except click.NoSuchOption as error:
             if error.option_name != "--dir":
                 raise
             advice = "give the directory as the first argument, such as shardkv-data"
             raise click.UsageError(f"No such option '--dir': {advice}", error.ctx) from None
+        if recorded_doubts():
+            sys.exit(EXIT_UNREACHABLE)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse `args`, inserting the subcommand `verdict` if they name no subcommand.
@@ -117,6 +137,10 @@ def inspect() -> None:
 
     Without access to the files, give the address (HOST:PORT) of a running peer instead of DIR, or --connect for all
     peers of a running cluster, in the commands that have this option.
+
+    If the disks are too few to vouch for an answer, or there is evidence that they are old, a command prints what it
+    has found, says why that is in doubt, and exits with 3 instead of 0. So it does for a time at which a group's clock
+    was wrong. A question about a single peer is answered by that peer.
 
     \b
     Examples: shardkv inspect shardkv-data
@@ -178,18 +202,13 @@ def dirs_and_connect_arguments(command: Callable[..., None]) -> Callable[..., No
     def with_paths(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
         if not directories and connect is None:
             raise click.UsageError("Missing argument 'DIR...': directories or addresses of peers, or --connect")
-        running, complete = (
-            ([], True)
+        running, doubts = (
+            ([], [])
             if connect is None
             else run_with_cluster(resolve_addresses_and_token(None, connect), _peer_addresses)
         )
-        try:
-            command(directories=[*directories, *running], **rest)
-        except SystemExit as end:
-            if end.code or complete:
-                raise
-        if not complete:
-            sys.exit(EXIT_UNREACHABLE)
+        record_doubts(doubts)
+        command(directories=[*directories, *running], **rest)
 
     return with_paths
 
@@ -252,12 +271,12 @@ def open_progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
         yield lambda done, total: progress.update(task, completed=done, total=total)
 
 
-async def _peer_addresses(cluster: RunningCluster) -> tuple[list[Path], bool]:
-    """Return the addresses of the peers that --connect refers to, and whether the controllers have confirmed that no
-    group is missing."""
+async def _peer_addresses(cluster: RunningCluster) -> tuple[list[Path], list[str]]:
+    """Return the addresses of the peers that --connect refers to, and a doubt unless the controllers have confirmed
+    that no group is missing."""
     try:
-        rows, complete = await cluster.serving_peers(with_seeds=True), True
+        rows, doubts = await cluster.serving_peers(with_seeds=True), []
     except Unavailable as error:
-        rows, complete = await cluster.peers(), False
+        rows, doubts = await cluster.peers(), [str(error)]
         warn(f"{error}. Reading the peers that can be found without the controllers: whole groups may be missing")
-    return [Path(row["address"]) for row in rows if row["address"]], complete
+    return [Path(row["address"]) for row in rows if row["address"]], doubts

@@ -11,10 +11,10 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import json_option, print_json
-from shardkv.tools.cli.inspect.commands import open_progress_bar
-from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE
+from shardkv.tools.cli.inspect.commands import open_progress_bar, record_doubts
+from shardkv.tools.common.failure import EXIT_NEGATIVE
 from shardkv.tools.common.words import pluralize
-from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, search_lost_writes
+from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites, lost_writes
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_text_or_hex, format_time, quote_bytes
 
 
@@ -28,8 +28,7 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
 
     Give the cluster's directory first, then any other directories of its peers, however old. Shards that may have lost
     a write are replayed, which needs up to as much space in TMPDIR as the disks have. The last lines say what is not
-    known. Exit code 1 if a write is lost. Otherwise 3 if something is not known, except that a group may have gone
-    back in time without proof.
+    known. Exit code 1 if a write is lost. Otherwise 3 if something is not known.
 
     \b
     Example: shardkv inspect lost shardkv-data /mnt/old/server-2-1
@@ -38,7 +37,7 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
     count limits [text]. Programs give --hex: without it, binary data looks like text that begins with 0x.
     """
     with open_progress_bar("replaying") as progress:
-        losses, has_gaps = search_lost_writes(directories, progress)
+        losses = lost_writes(directories, progress)
     if as_json:
         for is_lost, writes in ((True, losses.writes), (False, losses.kept)):
             for write in writes:
@@ -47,9 +46,8 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
     else:
         for line in _report_lines(losses, in_hex):
             click.echo(escape_unprintable(line))
-    if losses.writes:
-        sys.exit(EXIT_NEGATIVE)
-    sys.exit(EXIT_UNREACHABLE if has_gaps else 0)
+    record_doubts(losses.limits)
+    sys.exit(EXIT_NEGATIVE if losses.writes else 0)
 
 
 def _lost_write_json(write: LostWrite, in_hex: bool) -> Row:

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import click
 
+from shardkv.tools.cli.inspect.commands import record_doubts, recorded_doubts
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
-from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, warn
+from shardkv.tools.common.failure import EXIT_NEGATIVE, warn
 from shardkv.tools.common.json_rows import json_row
 from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
@@ -25,15 +26,14 @@ from shardkv.tools.inspect.text.formatting import quote_bytes
 def _open_cluster_at(paths: Sequence[Path], at: str | None, keys: KeyRange, shards: int | None) -> Iterator[ClusterAt]:
     """Yield the keys in the range `keys` of the cluster or backup in `paths`, as of the time `at`.
 
-    When the block ends, print the notes and limits, and exit with `EXIT_UNREACHABLE` if the answer may be incomplete.
+    When the block ends, print the notes and limits, and record the limits as doubts.
     """
     with cluster_at(paths, resolve_time_option("--at", at, paths), keys, shards=shards) as found:
         yield found
     sys.stdout.flush()
     for line in (*found.notes, *(f"may be incomplete: {limit}" for limit in found.limits)):
         warn(line)
-    if found.limits:
-        sys.exit(EXIT_UNREACHABLE)
+    record_doubts(found.limits)
 
 
 def _format_key_or_value(data: bytes, in_hex: bool, longest: int | None = None) -> str:
@@ -51,8 +51,8 @@ def _key_json(row: KeyAt) -> str:
 
 
 def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None, in_hex: bool, as_json: bool) -> None:
-    """Print `key` as it was at the time `at` in the cluster or backup in `paths`. Exit with `EXIT_UNREACHABLE` if the
-    answer may be incomplete, and otherwise with `EXIT_NEGATIVE` if the key did not exist."""
+    """Print `key` as it was at the time `at` in the cluster or backup in `paths`. Exit with `EXIT_NEGATIVE` if the
+    disks prove that the key did not exist."""
     with _open_cluster_at(paths, at, KeyRange(key, key + b"\0"), shards) as found:
         row, when = next(found.rows(), None), f"as of {format_iso_time(found.header.began_ms)}"
         if row is None:
@@ -63,7 +63,7 @@ def get_at(paths: Sequence[Path], at: str | None, key: bytes, shards: int | None
                 if as_json
                 else f"{when}\n{_describe_key(row, in_hex)}\n{_format_key_or_value(row.value, in_hex)}"
             )
-    if row is None:
+    if row is None and not recorded_doubts():
         sys.exit(EXIT_NEGATIVE)
 
 

@@ -18,7 +18,12 @@ from shardkv.peer.atomic_file import open_replacement
 from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
-from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, key_argument_to_hex, open_progress_bar
+from shardkv.tools.cli.inspect.commands import (
+    DIRECTORY_ARGUMENT,
+    key_argument_to_hex,
+    open_progress_bar,
+    recorded_doubts,
+)
 from shardkv.tools.cli.inspect.history_commands import describe_related_runs, format_key, write_run_heading_lines
 from shardkv.tools.cli.inspect.state_commands import SHARDS_OPTION
 from shardkv.tools.cli.inspect.time_options import resolve_time_option
@@ -29,7 +34,7 @@ from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.history.write_run_names import UNDO_OUTPUT_FILE, RunName, key_argument
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_time
-from shardkv.tools.inspect.text.time_parser import TIME_FORMATS_HELP
+from shardkv.tools.inspect.text.time_parser import LOG_TIME_SUFFIX, TIME_FORMATS_HELP
 from shardkv.tools.inspect.undo.plan import KeyUndo, KeyUndoOutcome, UndoPlan, UndoRequest, plan_undo
 
 MAX_KEYS_NAMED_PER_REASON = 100
@@ -93,7 +98,7 @@ def undo(
     all runs of an accident at once: each of their keys is saved as it was before their first write to it. A key is left
     out, and named, if another write has changed it since, if the runs created it, or if its old value has expired. A
     run from the Redis port, or without a session, may be the work of several programs with one token. The undo then
-    says so in its limits: narrow it with --since, --until or --prefix.
+    says so in its limits, and exits with 1 unless you narrow it with --since, --until or --prefix.
 
     The load restores a key only if it is still as the runs left it, so its writers need no pause. Exit code 1 if the
     undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an incomplete or
@@ -114,7 +119,13 @@ def undo(
         fail("--since is after --until", EXIT_USAGE)
     wanted = bytes.fromhex(key_argument_to_hex(prefix, in_hex))
     request = UndoRequest(
-        names, wanted, since_ms, inf if until_ms is None else until_ms, wall_ms(), include_overwritten
+        names,
+        wanted,
+        since_ms,
+        inf if until_ms is None else until_ms,
+        wall_ms(),
+        include_overwritten,
+        recorded_doubts(),
     )
     with ExitStack() as stack:
         with open_progress_bar("replaying") as progress:
@@ -131,19 +142,20 @@ def undo(
         if found.other_parts:  # they may be good writes, so they are neither a gap nor a limit
             click.echo(f"-- {describe_related_runs(found.other_parts)}", err=as_json)
             click.echo(_undo_command_with_related_runs(found, request, directory, shards, output), err=as_json)
-    sys.exit(EXIT_NEGATIVE if found.gaps else 0)
+    sys.exit(EXIT_NEGATIVE if found.is_doubted else 0)
 
 
 def _undo_command_with_related_runs(
     found: UndoPlan, request: UndoRequest, directory: Path, shards: int | None, output: Path | None
 ) -> str:
     prefix, in_hex = key_argument(request.prefix)
+    suffix = "" if request.doubts else LOG_TIME_SUFFIX  # a doubted time must stay doubted
     return command(
         "shardkv inspect undo",
         directory,
         *map(str, (*request.names, *found.names_of_parts)),
-        since=f"{request.since_ms}ms" if request.since_ms else None,
-        until=None if request.until_ms == inf else f"{request.until_ms}ms",
+        since=f"{request.since_ms}ms{suffix}" if request.since_ms else None,
+        until=None if request.until_ms == inf else f"{request.until_ms}ms{suffix}",
         prefix=prefix or None,
         hex=in_hex,
         include_overwritten=request.include_overwritten,

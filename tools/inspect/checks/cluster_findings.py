@@ -155,7 +155,7 @@ def unreadable_manifest(folder: ClusterFolder) -> Finding:
 def folder_not_read(path: Path) -> Finding:
     """Report a subfolder of the cluster's directory that holds more peer directories, which were not read."""
     text = "it has more directories of peers, which were not read"
-    return Finding("note", "not-read", str(path), text, advice="If its peers belong to the cluster, name it, too.")
+    return Finding("unchecked", "not-read", str(path), text, advice="If its peers belong to the cluster, name it, too.")
 
 
 def group_not_compared(group: ReplicaGroup) -> Finding:

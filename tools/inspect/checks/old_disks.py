@@ -32,13 +32,15 @@ class OldDiskWrites(NamedTuple):
 
     `unshared` lists the writes that only the old disk has, and is None if the comparison was not possible or they have
     more than `MAX_KEYS_ONLY_ON_OLD_DISK` key changes. `extends_past` is true if the disk has the entries just before
-    the oldest one that the group still keeps.
+    the oldest one that the group still keeps. `shows_loss` is true if the disk has committed entries that the group
+    lacks, and not just an uncommitted tail.
     """
 
     place: Path
     gid: int | None
     unshared: Sequence[WriteOnlyOnOldDisk] | None
     extends_past: bool = False
+    shows_loss: bool = False
 
 
 def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
@@ -62,7 +64,8 @@ def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
     )
     shared = _last_shared_index(place, old, group, kept_from)
     unshared = [] if shared >= old.last.index else _writes_between(place, shared, old.last.index, peers.shards)
-    return OldDiskWrites(place, gid, unshared, extends_past)
+    # If nothing could be compared and nothing replayed, the disk is only damaged.
+    return OldDiskWrites(place, gid, unshared, extends_past, shared < old.commit and bool(shared or unshared))
 
 
 def _last_shared_index(place: Path, old: LogShape, group: GroupHistory, kept_from: int) -> int:

@@ -10,7 +10,7 @@ from os.path import lexists
 from pathlib import Path
 
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
-from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, doubts_of_peer, open_doubts
 from shardkv.tools.inspect.checks.old_disks import WriteOnlyOnOldDisk
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.peer_traces import check_same_cluster
@@ -42,7 +42,7 @@ def list_recent_writes(
     group that stores keys can be read there.
 
     The result's `limits` omit the warnings about individual writes, which matter only to some answers: see
-    `caveats_of_run_list`.
+    `add_caveats_to_run_list`.
     """
     disks = disks or AvailableDisks(discover_peers([path]))
     heads, errors = disks.heads, list(disks.errors.values())
@@ -62,7 +62,7 @@ def list_recent_writes(
         )
 
     listing = write_runs_on_disks(disks, shards, prefix=prefix, progress=progress, observer=observer)
-    listing.limits += [doubt.text for doubt in disks.unread_folder_doubts()]
+    listing.limits += [f"what {folder} has: it was not read" for folder in disks.scope.beside]
     # A group has None if there is no time after which all its writes are known.
     some_group_was_read = any(ms is not None for ms in listing.complete_after.values())
     faults = (doubt for gid in disks.gids if gid for doubt in disks.faults(gid))
@@ -72,18 +72,19 @@ def list_recent_writes(
     return listing
 
 
-def caveats_of_run_list(
+def add_caveats_to_run_list(
     listing: RunList, disks: AvailableDisks, prefix: bytes, is_selected: Callable[[int], bool]
-) -> list[str]:
-    """Return the warnings about individual writes that could change the runs in `listing`: writes that may be
+) -> None:
+    """Add the warnings about individual writes that could change the runs in `listing`: writes that may be
     uncommitted, and writes to `prefix` that only an old disk has. `is_selected(time_ms)` says whether a write at that
     time matters."""
 
     def matters(write: WriteOnlyOnOldDisk) -> bool:
         return is_selected(write.time_ms) and any(key.startswith(prefix) for key in write.keys)
 
-    doubts = disks.old_disk_doubts(matters, lacks_past=any(ms != 0 for ms in listing.complete_after.values()))
-    return [*listing.commit_limits(listing.runs), *(doubt.text for doubt in doubts)]
+    listing.limits += listing.commit_limits(listing.runs)
+    for doubt in disks.old_disk_doubts(matters, lacks_past=any(ms != 0 for ms in listing.complete_after.values())):
+        _mark_incomplete(listing, doubt, ())
 
 
 def write_runs_on_disks(
@@ -106,8 +107,11 @@ def write_runs_on_disks(
         progress=progress,
         observer=observer,
     )
+    if None in listing.complete_after.values():  # a log could not be read to its end, and the limits say why
+        listing.doubts += listing.limits
     doubts = disks.write_doubts()
-    if not disks.scope.folders:
+    if not disks.scope.folders:  # a single peer answers for itself
+        doubts = [doubt._replace(is_remark=True) for doubt in doubts]
         doubts += doubts_of_peer(disks.peer(disks.scope.places[0]))
     for doubt in doubts:
         _mark_incomplete(listing, doubt, disks.configurations)
@@ -126,6 +130,7 @@ def _mark_incomplete(listing: RunList, doubt: Doubt, known: Sequence[Configurati
     """Add a doubt to the limits, and withdraw the claims of completeness that it refutes."""
     if doubt.text not in listing.limits:
         listing.limits.append(doubt.text)
+    listing.doubts += open_doubts([doubt])
     listing.damaged |= doubt.is_damage
     # A run is `whole` only if it cannot have begun earlier. Writes that were not read may be as late as this.
     unknown_until_ms = -inf

@@ -111,12 +111,6 @@ def lost_writes(paths: Iterable[Path], progress: ProgressCallback = lambda done,
 
     Raises `Failure` if nothing can be read, or without temporary space.
     """
-    return search_lost_writes(paths, progress)[0]
-
-
-def search_lost_writes(paths: Iterable[Path], progress: ProgressCallback) -> tuple[LostWrites, bool]:
-    """Return the result of `lost_writes`, and whether it has any limit besides the unproven one that a group's disks
-    may be old copies."""
     try:
         return _LostWriteSearch(discover_peers(paths)).run(progress)
     except sqlite3.OperationalError as error:
@@ -272,8 +266,8 @@ class _LostWriteSearch:
                 named_groups.add(doubt.gid)
                 yield doubt
 
-    def run(self, progress: ProgressCallback) -> tuple[LostWrites, bool]:
-        """Read the disks, and compare them shard by shard. Return what `search_lost_writes` returns."""
+    def run(self, progress: ProgressCallback) -> LostWrites:
+        """Read the disks, and compare them shard by shard."""
         self._fill_database(progress)
         lost = _LostWriteCollection(self, "lost")
         kept = _LostWriteCollection(self, "kept")
@@ -286,11 +280,10 @@ class _LostWriteSearch:
                 f"no group at hand serves {format_noun_with_numbers('shard', unserved)}, so nothing there was compared"
             )
         self.limits += [*lost.doubts(), *self._unreplayed_caveats()]
-        rollbacks = list(self._rollback_doubts({write.gid for write in lost}))
-        has_gaps = bool(self.limits) or any(doubt.kind != "maybe-old" for doubt in rollbacks)
+        rollbacks = self._rollback_doubts({write.gid for write in lost})
         self.limits += (f"{doubt.text}. Give its newer directories, if you have them" for doubt in rollbacks)
         # Several shards of one disk can give the same limit.
-        return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits))), has_gaps
+        return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
 
     def _fill_database(self, progress: ProgressCallback) -> None:
         """Read a summary of each disk to find the shards that may have lost writes, and replay those shards into the

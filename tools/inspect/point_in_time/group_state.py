@@ -149,6 +149,7 @@ class GroupStateReader:
                 f"group {self.gid}: entries after index {self.found.index} were left out. They are not known to be "
                 "committed, but may have been acknowledged"
             )
+        yield from map(format_omitted_note, self._cut_entry_files())
 
     def notes(self, as_of_ms: int) -> Iterator[str]:
         """Yield what else the user should know about `found`, in an answer that is dated `as_of_ms`."""
@@ -161,7 +162,6 @@ class GroupStateReader:
             )
         if self.sees_every_commit and self._query.at_ms is None and self._alive_ms + STOP_TIME_TOLERANCE_MS < as_of_ms:
             yield self._early_end_warning()
-        yield from map(format_omitted_note, self._cut_entry_files())
 
     def _cut_entry_files(self) -> list[Path]:
         """List the files in which repairs saved cut-off entries, if those may include committed entries that the

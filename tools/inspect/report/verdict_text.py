@@ -50,12 +50,12 @@ def _format_result(verdict: Verdict, kinds: Container[str]) -> str:
         faults = pluralize(sum(finding.severity == "fault" for finding in verdict.findings), "fault")
         # A fault may point to no particular directory.
         return f"{faults}. Look at {join_words(verdict.suspects)}." if verdict.suspects else f"{faults}."
+    if doubted := _maybe_rolled_back(verdict):
+        return f"No fault is proven, but {pluralize(len(doubted), 'peer')} may have gone back in time."
     if verdict.result == "partial":
         # A place that could not be read has no group.
         any_read = any(peer.gid is not None for peer in verdict.peers)
         return "Not everything was checked. What was seen shows no fault." if any_read else "Nothing could be checked."
-    if doubted := _maybe_rolled_back(verdict):
-        return f"No fault is proven, but {pluralize(len(doubted), 'peer')} may have gone back in time."
     if "accepted-loss" in kinds:  # it is not a fault, but "no loss" would be false
         return "No fault."
     # Only damage in past/ gets here. Anything else that is unreadable makes the result partial or faulty.
@@ -71,7 +71,7 @@ def short_headline(verdict: Verdict) -> tuple[str, bool | None]:
     words += [text for kind, text in _HEADLINE_CAVEATS.items() if kind in kinds and verdict.result != "faulty"]
     if verdict.result == "fine" and "unreadable" in kinds:
         words.append("some history is unreadable")
-    if verdict.result == "fine" and _maybe_rolled_back(verdict):
+    if verdict.result != "faulty" and _maybe_rolled_back(verdict):
         words.append("some peers may have gone back in time")
     return ("; ".join(words).capitalize(), verdict.result == "faulty" or None) if words else ("Fine", False)
 

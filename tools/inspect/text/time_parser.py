@@ -8,6 +8,8 @@ from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
 
 END_KEYWORD = "end"
+LOG_TIME_SUFFIX = "@log"
+"""Marks a time as copied from a log. It is then on the group's clock, however wrong that was."""
 TIME_FORMATS_HELP = (
     "2026-01-31T12:00:00, 12:00:00 (both UTC by default), '5m ago', seconds since 1970, 1769860800000ms, or end"
 )
@@ -40,13 +42,18 @@ def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *
     raise ValueError(f"{value!r:.60} is not a time: give {TIME_FORMATS_HELP}")
 
 
+def is_wall_time(value: str | float | datetime) -> bool:
+    """Return whether `value` may have been read from a wall clock, and not from the disks."""
+    return value != END_KEYWORD and not str(value).endswith(LOG_TIME_SUFFIX)
+
+
 def _parse_micros(value: str | float | datetime, end_ms: Callable[[], int]) -> int:
     if isinstance(value, datetime):
         return ((value if value.tzinfo else value.astimezone()) - _EPOCH) // timedelta(microseconds=1)
     with suppress(ValueError):
         seconds, part = divmod(float(value), 1)
         return int(seconds) * 1_000_000 + round(part * 1e6)
-    text = str(value).removesuffix(" UTC")
+    text = str(value).removesuffix(LOG_TIME_SUFFIX).removesuffix(" UTC")
     if re.fullmatch(r"\d{12,}ms", text):  # a shorter one would look like a duration
         return int(text[:-2]) * 1000
     if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):

@@ -16,7 +16,14 @@ from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID
 from shardkv.tools.inspect.checks import cluster_findings, member_check, peer_check, peer_findings, shard_check
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
 from shardkv.tools.inspect.checks.doubts import maybe_old_doubts
-from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Severity, Verdict, VerdictResult
+from shardkv.tools.inspect.checks.findings import (
+    WHOLE_CLUSTER_PLACE,
+    Finding,
+    InspectedPeer,
+    Severity,
+    Verdict,
+    VerdictResult,
+)
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -101,7 +108,10 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     # depends on all its missing, damaged and rolled-back ones together.
     for group in inputs.groups:
         findings = revise_rollback_advice(group, findings)
-        findings = peer_check.with_hot_copy_note(group, inputs.event_logs, findings)
+        count, findings = len(findings), peer_check.with_hot_copy_note(group, inputs.event_logs, findings)
+        # If so many disks may be old that a write can be lost, a note is not enough.
+        if len(findings) > count and any(maybe_old_doubts(group, inputs.event_logs)):
+            findings[-1] = replace(findings[-1], severity="unchecked")
 
     # 4. Describe the state of the cluster. `_unchecked_notes` must know whether anything is wrong so far.
     # `_with_next_steps` reads from the faults which groups are down. The notes that merely name an old disk
@@ -344,8 +354,8 @@ def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding], 
 
 def verify_places(
     paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None
-) -> tuple[list[Row], tuple[str, ...], list[str]]:
-    """Run all checks on `paths`, and return the result for `verify`: a row for each place, `Verdict.gaps`, and a
+) -> tuple[list[Row], Verdict, list[str]]:
+    """Run all checks on `paths`, and return the result for `verify`: a row for each place, the verdict, and a
     sentence for each group whose disks may be old copies.
 
     There is a row {place, findings, opened, unchecked} for each place that was read (except old disks and those of
@@ -371,12 +381,14 @@ def verify_places(
             opened = has_fault or not may_be_lost
             row = rows.setdefault(finding.place, {"findings": [], "opened": opened, "unchecked": []})
             row["findings" if may_be_lost else "unchecked"].append(finding.text)
-    return [{"place": place, **row} for place, row in rows.items()], verdict.gaps, doubts
+    return [{"place": place, **row} for place, row in rows.items()], verdict, doubts
 
 
 def _is_reported_by_verify(finding: Finding) -> bool:
     if finding.severity == "note":
         return finding.kind == "unreadable"  # a corrupt past/ is not a fault, but it was not checked
+    if finding.kind == "went-back" and finding.place == WHOLE_CLUSTER_PLACE:
+        return False  # `verify_places` returns the doubt as a sentence
     return finding.kind != "died"  # an exit with an error is neither damage nor a loss
 
 
