@@ -288,7 +288,7 @@ def journal_records_log_fork(directory: Path) -> bool:
     """Return whether the journal in a peer's `directory` records a fork of the log. Only the journal shows it reliably:
     the peer keeps running, and a later snapshot hides the fork from the logs."""
     with suppress(reader_client.Unreadable):  # `inspect verify` reports that
-        return any(row["name"] == FORKED_JOURNAL_LINE for row in read_trace(directory).journal)
+        return any(line.name == FORKED_JOURNAL_LINE for line in read_trace(directory).journal)
     return False
 
 

@@ -29,7 +29,8 @@ from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.consistency_rules import log_contradiction
-from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.messages.journal import JournalLine
 
 
 def compare_replicas(group: ReplicaGroup) -> Iterator[Finding]:

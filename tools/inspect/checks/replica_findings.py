@@ -13,7 +13,8 @@ from shardkv.tools.inspect.checks.advice import OLD_COPY_CAUSE, replace_disk_com
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.cluster.discovery import is_run_by_serve
-from shardkv.tools.inspect.messages.disk_facts import InspectedDisk, JournalLine
+from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.messages.journal import JournalLine
 from shardkv.tools.inspect.text.formatting import format_position, format_time
 
 FORK_CAUSE = "a peer voted after it had forgotten a vote or entries, as it does on an old copy of its directory"

@@ -17,11 +17,11 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from shardkv.places import peer_name
-from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD_LINE, PAUSED_LINE_PREFIX, ElectionCause
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD_LINE, ElectionCause
 from shardkv.tools.inspect.checks.replica_group import PeerLog
 from shardkv.tools.inspect.incidents.journal_index import GroupJournals, TermRecord, ends_leaderless, known_time_or_none
+from shardkv.tools.inspect.messages.journal import Paused
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
-from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS
 
 MIN_OUTAGE_MS = 2000
@@ -159,10 +159,8 @@ def _first_commit_bounds(group: GroupJournals, number: int) -> tuple[float, floa
 
 def _journaled_process_pauses(term: TermRecord) -> Iterator[tuple[int, int]]:
     for line in term.lines:
-        if line.name.startswith(PAUSED_LINE_PREFIX) and (
-            numbers := parse_numbers_in_journal_line(line.name, PAUSED_LINE_PREFIX + "{}")
-        ):
-            yield line.time_ms - numbers[0], line.time_ms
+        if isinstance(line.fact, Paused):
+            yield line.time_ms - line.fact.length_ms, line.time_ms
 
 
 def _earliest_outage_start(group: GroupJournals, number: int) -> float:
@@ -264,7 +262,7 @@ def _stopped_following_times(
                 break
             since_ms = max(line.time_ms, log.facts.last_ms if is_last else 0)
             is_quiet_run = True
-        if line.name == "leader" or (line.name == "follow" and line.peer is not None):
+        if line.name == "leader" or line.names_leader:
             break
         if line.name in ("pre-candidate", "start", "stop"):
             since_ms = line.time_ms

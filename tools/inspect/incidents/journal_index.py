@@ -11,22 +11,13 @@ from math import inf
 from pathlib import Path
 
 from shardkv.raftlog.journal_lines import (
-    LAST_HEARTBEAT_ANSWER_LINE,
-    LAST_HEARTBEAT_SENT_LINE,
     LEADERLESS_LINE,
-    REQUEST_LINE_PREFIX,
     ElectionCause,
 )
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
-from shardkv.tools.inspect.messages.disk_facts import JournalLine
+from shardkv.tools.inspect.messages.journal import Asked, HeartbeatAnswered, HeartbeatSent, JournalLine
 from shardkv.tools.inspect.timeline.clock_offsets import WallClocks
-from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
-
-_LAST_HEARTBEAT_LINE_PREFIX, _LAST_ANSWER_LINE_PREFIX = (
-    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER_LINE)
-)
-_ELECTION_CAUSE_NAMES = frozenset(cause.value for cause in ElectionCause)
 
 
 @dataclass
@@ -42,7 +33,7 @@ class TermRecord:
     """When each peer first followed its leader."""
     votes: list[tuple[int | None, int]] = field(default_factory=list)
     """A (candidate, time) pair for each vote in this term, including each candidate's vote for itself."""
-    causes: dict[int | None, str] = field(default_factory=dict)
+    causes: dict[int | None, ElectionCause] = field(default_factory=dict)
     """Why each candidate began the election."""
     heartbeat_ms: int = 0
     """The latest time at which a follower knew that the leader was running."""
@@ -62,11 +53,7 @@ class GroupJournals:
         self.runs_of = {log.label: runs[log.disk.place] for log in self.logs}
         self.runs = [run for its_runs in self.runs_of.values() for run in its_runs]
         self.in_term_order = {
-            log.label: [
-                line
-                for line in log.facts.journal
-                if line.term and not line.name.startswith(_LAST_HEARTBEAT_LINE_PREFIX)
-            ]
+            log.label: [line for line in log.facts.journal if line.term and not isinstance(line.fact, HeartbeatSent)]
             for log in self.logs
         }
         """Each peer's journal, by label, without the lines that break the order of terms: a new disk's lines of term 0,
@@ -79,7 +66,7 @@ class GroupJournals:
         me = run.disk.peer
         led: TermRecord | None = None
         for line in run.lines:
-            time_ms, _, name, number, peer = line
+            time_ms, name, number, peer = line.time_ms, line.name, line.term, line.peer
             term = self.terms[number]
             if led is not None:
                 led.lines.append(line)
@@ -88,23 +75,19 @@ class GroupJournals:
             if name == "leader":
                 led = term
                 term.leader, term.run, term.lines = me, run, [line]
-            elif name == "follow" and peer is not None:
+            elif line.names_leader:
                 term.leader = peer
                 term.followed.setdefault(me, time_ms)
                 # The message may have waited in a socket, but no socket is older than its process.
                 term.heartbeat_ms = max(term.heartbeat_ms, run.lines[0].time_ms)
             elif name in ("candidate", "vote"):
                 term.votes.append((me if name == "candidate" else peer, time_ms))
-            elif name in _ELECTION_CAUSE_NAMES:
-                term.causes[me] = name
-            elif name.startswith(_LAST_HEARTBEAT_LINE_PREFIX) and (
-                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_SENT_LINE)
-            ):
-                term.heartbeat_ms = max(term.heartbeat_ms, min(numbers[0], time_ms))
-            elif name.startswith(_LAST_ANSWER_LINE_PREFIX) and (
-                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER_LINE)
-            ):
-                term.answers[peer] = numbers[1]
+            elif isinstance(line.fact, ElectionCause):
+                term.causes[me] = line.fact
+            elif isinstance(line.fact, HeartbeatSent):
+                term.heartbeat_ms = max(term.heartbeat_ms, min(line.fact.sent_ms, time_ms))
+            elif isinstance(line.fact, HeartbeatAnswered):
+                term.answers[peer] = line.fact.sent_ms
 
     @cached_property
     def clocks(self) -> WallClocks:
@@ -124,10 +107,10 @@ class GroupJournals:
         later = (one for one in self.runs if one.disk.peer == disk.peer and one.disk.incarnation > disk.incarnation)
         return min((one.started_ms for one in later), default=inf)
 
-    def request_times(self, change: str) -> list[int]:
-        """Return the times at which a leader was asked for `change`, as far as the journals have them."""
-        requests = (line for run in self.runs for line in run.lines if line.name.startswith(REQUEST_LINE_PREFIX))
-        return [line.time_ms for line in requests if line.name.endswith(change)]
+    def request_times(self, request: Asked) -> list[int]:
+        """Return the times at which a leader got this `request`, as far as the journals have them."""
+        lines = (line for run in self.runs for line in run.lines if isinstance(line.fact, Asked))
+        return [line.time_ms for line in lines if line.fact == request]
 
     def logs_covering_term(self, logs: Iterable[PeerLog], term: int) -> list[PeerLog]:
         """Return the logs whose journals begin in this term, or earlier."""
@@ -137,7 +120,7 @@ class GroupJournals:
 def wall_clocks(groups: Sequence[GroupJournals]) -> WallClocks:
     """Return what the journals of `groups` record of their peers' wall clocks."""
     return WallClocks(
-        (log.facts.journal for group in groups for log in group.group.logs),
+        [log.facts.journal for group in groups for log in group.group.logs],
         (log.facts.journal for group in groups for log in group.logs if log.label not in group.group.labels),
     )
 
@@ -148,7 +131,7 @@ def ends_leaderless(run: PeerRun) -> bool:
     for line in reversed(run.lines):
         if line.name == LEADERLESS_LINE:
             return True
-        if line.name == "leader" or (line.name == "follow" and line.peer is not None):
+        if line.name == "leader" or line.names_leader:
             break
     return False
 

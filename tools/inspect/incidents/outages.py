@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Literal
 
-from shardkv.raftlog.journal_lines import REMOVAL_REQUEST_TEXT, REPLACEMENT_REQUEST_TEXT
 from shardkv.tools.cluster.files.claim import REPLACED_PEER_SUFFIX
 from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.incident import Incident
@@ -23,6 +22,7 @@ from shardkv.tools.inspect.incidents.journal_index import (
     group_title,
     known_time_or_none,
 )
+from shardkv.tools.inspect.messages.journal import Asked
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.clock_offsets import WallClocks
 from shardkv.tools.inspect.timeline.peer_runs import MAX_LEADER_LOSS_DETECTION_MS, PeerRun
@@ -141,7 +141,7 @@ def _without_former_members(group: GroupJournals, down: Sequence[PeerRun], gap: 
     # The disk that died later is the likelier member, so it is judged first.
     for run in sorted((run for run in down if run not in named), key=lambda run: -run.alive_ms):
         is_recent = run.alive_ms >= gap.earliest_ms
-        removals = group.request_times(REMOVAL_REQUEST_TEXT.format(run.disk.peer))
+        removals = group.request_times(Asked(removes=run.disk.peer))
         asked_later = {time_ms > gap.until_ms for time_ms in removals}
         if group.next_start_ms(run) < inf:
             # A dead disk is a member until it is replaced, but a disk between it and its known successor may be lost.
@@ -166,7 +166,7 @@ def _was_disk_of_voter(group: GroupJournals, run: PeerRun, time_ms: float) -> bo
     if log.disk.place.suffix == REPLACED_PEER_SUFFIX:  # the journals may lack the request, as simulated ones do
         return False
     first_start_ms = group.runs_of[log.label][0].started_ms  # an earlier request was for this disk, or an older one
-    replacements = group.request_times(REPLACEMENT_REQUEST_TEXT.format(run.disk.peer))
+    replacements = group.request_times(Asked(replaces=run.disk.peer))
     return run.disk.peer in dict(log.shape.voters) and not any(first_start_ms < ms <= time_ms for ms in replacements)
 
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from shardkv.tools.inspect.lost_writes.disk_outline import DiskOutline, MoveStep, ShardAtLogEnd
 from shardkv.tools.inspect.lost_writes.lineage import has_recovery_between
-from shardkv.tools.inspect.messages.disk_facts import JournalLine
+from shardkv.tools.inspect.messages.journal import JournalLine
 
 
 class OutlinedDisk(NamedTuple):

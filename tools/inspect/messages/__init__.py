@@ -6,6 +6,7 @@ commit_proof   decides whether an entry is committed
 disk_facts     holds what `disk.verify` and `disk.read_facts` have found on a disk
 time_query     holds the answers to questions about a point in time
 configs        converts between the three forms of a configuration
+journal        decodes the lines of a journal into typed facts
 peer_starts    extracts a peer's starts from its journal
 entry_digests  stores and compares the digests of entries
 row_spool      passes sorted rows through a temporary file

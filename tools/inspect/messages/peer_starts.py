@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX, StartFacts, parse_start_facts
+from shardkv.raftlog.start_facts import StartFacts
 from shardkv.tools.common.words import pluralize
-from shardkv.tools.inspect.text.formatting import Row, escape_unprintable
+from shardkv.tools.inspect.messages.journal import JournalLine
+from shardkv.tools.inspect.text.formatting import escape_unprintable
 
 AFTER_A_CRASH = "after a crash, "
 """The beginning of `Start.text` if the journal has no stop before that start."""
@@ -43,17 +44,17 @@ class Start:
     """The recovery in words, for people. A later release may use other words."""
 
 
-def starts_in_journal(journal: Iterable[Row]) -> list[Start]:
+def starts_in_journal(journal: Iterable[JournalLine]) -> list[Start]:
     """Return a `Start` for each line "start" of a journal, in order."""
     starts: list[Start] = []
     for line in journal:
-        if line["name"] == "start":
-            starts.append(Start(line["boot"], line["time_ms"]))
-        elif starts and line["name"] == "snapshot installed":
+        if line.name == "start":
+            starts.append(Start(line.boot, line.time_ms))
+        elif starts and line.name == "snapshot installed":
             starts[-1] = replace(starts[-1], snapshots_received=starts[-1].snapshots_received + 1)
-        elif starts and line["name"].startswith(START_FACTS_LINE_PREFIX) and (facts := parse_start_facts(line["name"])):
+        elif starts and isinstance(facts := line.fact, StartFacts):
             fields = {name: value for name, value in facts._asdict().items() if name != "problem"}
-            starts[-1] = replace(starts[-1], **fields, text=escape_unprintable(_describe_recovery(facts, line["boot"])))
+            starts[-1] = replace(starts[-1], **fields, text=escape_unprintable(_describe_recovery(facts, line.boot)))
     return starts
 
 

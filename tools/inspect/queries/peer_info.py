@@ -35,6 +35,7 @@ from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import StateView, controller_record, log_continues_state, open_state_view
 from shardkv.tools.inspect.disk.undo_window import open_undo_window
 from shardkv.tools.inspect.disk.verify import damaged_records, record_count
+from shardkv.tools.inspect.messages.journal import JournalLine
 from shardkv.tools.inspect.messages.peer_starts import starts_in_journal
 from shardkv.tools.inspect.text.formatting import Row, format_noun_with_numbers
 
@@ -117,7 +118,7 @@ def _read_journal(peer: OpenPeer) -> list[Row]:
 
 
 def _start_rows(journal: list[Row]) -> list[Row]:
-    return [asdict(start) for start in starts_in_journal(journal)]
+    return [asdict(start) for start in starts_in_journal(map(JournalLine.from_row, journal))]
 
 
 def summary_with_shard_count(directory: Path) -> Row:

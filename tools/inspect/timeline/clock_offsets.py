@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import pairwise
 from math import inf
 from pathlib import Path
@@ -18,9 +19,8 @@ from shardkv.raftlog.group_clock import CLOCK_JUMP_THRESHOLD_MS, MAX_SLEW_RATE
 from shardkv.raftlog.journal_lines import CLOCK_OFFSET_LINE
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
-from shardkv.tools.inspect.messages.disk_facts import JournalLine
-from shardkv.tools.inspect.text.formatting import Row, format_duration, format_noun_with_numbers
-from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
+from shardkv.tools.inspect.messages.journal import ClockReading, JournalLine
+from shardkv.tools.inspect.text.formatting import format_duration, format_noun_with_numbers
 
 CLOCK_OFFSET_TOLERANCE_MS = CLOCK_JUMP_THRESHOLD_MS
 """The offset up to which the two clocks count as agreeing."""
@@ -38,7 +38,7 @@ def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) 
     for disk in ask_each_or_empty("clock", discover_peers(paths).places).values():
         if disk and gid in (None, disk["gid"]):
             disks[disk["gid"]] += 1
-            spans = list(_spans_at(disk["journal"], disk["stored"], time_ms))
+            spans = list(_spans_at(list(map(JournalLine.from_row, disk["journal"])), disk["stored"], time_ms))
             proven.update((disk["gid"], span.offset_ms > 0) for span in spans if not span.may_be_delay)
             # In order of size, so that the largest offset in each direction stays.
             offsets = sorted((span.offset_ms for span in spans), key=abs)
@@ -62,13 +62,13 @@ def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) 
     return warnings
 
 
-def _spans_at(journal: Sequence[Row], stored: Sequence[int] | None, time_ms: int) -> Iterator[_Span]:
+def _spans_at(journal: Sequence[JournalLine], stored: Sequence[int] | None, time_ms: int) -> Iterator[_Span]:
     """Yield each span in which either clock showed `time_ms`, unless its offset is within the tolerance. `stored`
     are the group's time and the wall time that the peer has stored last."""
-    lines = [(line["name"], line["time_ms"]) for line in journal]
+    lines = list(journal)
     if stored:  # it is all that a release before 1.2.0 has recorded
-        has_stopped = bool(lines) and lines[-1][0] == "stop"
-        lines.insert(len(lines) - has_stopped, (CLOCK_OFFSET_LINE.format(*stored), stored[1]))
+        has_stopped = bool(lines) and lines[-1].name == "stop"
+        lines.insert(len(lines) - has_stopped, JournalLine(stored[1], 0, CLOCK_OFFSET_LINE.format(*stored), 0, None))
     for number, span in enumerate(_spans_from_last(lines)):
         offset_ms, group, wall, _ = span
         # A group's time that is still behind has to pass through all that the wall clock has skipped. That is where
@@ -80,6 +80,11 @@ def _spans_at(journal: Sequence[Row], stored: Sequence[int] | None, time_ms: int
             yield span
 
 
+def _offset_ms(reading: ClockReading) -> int:
+    offset_ms = reading.group_ms - reading.wall_ms
+    return offset_ms if abs(offset_ms) > CLOCK_OFFSET_TOLERANCE_MS else 0
+
+
 class _Span(NamedTuple):
     """An offset, or 0 for one within the tolerance, and the first and last value that each clock showed meanwhile."""
 
@@ -89,16 +94,16 @@ class _Span(NamedTuple):
     may_be_delay: bool
 
 
-def _possible_delays(names: Iterable[str]) -> set[int]:
-    """Return the positions, among the `names` of a journal's lines, of the offsets that late heartbeats can explain."""
+def _possible_delays(lines: Iterable[JournalLine]) -> set[int]:
+    """Return the positions, among a journal's `lines`, of the offsets that late heartbeats can explain."""
     positions = set()
     is_leader = is_behind = False
-    for number, name in enumerate(names):
-        if name in ("start", "follow", "leader"):
-            is_leader = name == "leader"
-            is_behind &= name != "start"
-        elif times := parse_numbers_in_journal_line(name, CLOCK_OFFSET_LINE):
-            lag_ms = times[1] - times[0]
+    for number, line in enumerate(lines):
+        if line.name in ("start", "follow", "leader"):
+            is_leader = line.name == "leader"
+            is_behind &= line.name != "start"
+        elif isinstance(line.fact, ClockReading):
+            lag_ms = line.fact.wall_ms - line.fact.group_ms
             # A leader has the group's time at first hand. A larger offset that is being made up for is no delay either.
             is_behind = lag_ms > (CLOCK_OFFSET_TOLERANCE_MS if is_leader or is_behind else MAX_HEARTBEAT_DELAY_MS)
             if lag_ms > CLOCK_OFFSET_TOLERANCE_MS and not is_behind:
@@ -106,17 +111,18 @@ def _possible_delays(names: Iterable[str]) -> set[int]:
     return positions
 
 
-def _spans_from_last(lines: Sequence[tuple[str, int]]) -> Iterator[_Span]:
-    """Yield the spans of a journal's (name, time) `lines`, the last one first. A run begins with an offset of 0."""
+def _spans_from_last(lines: Sequence[JournalLine]) -> Iterator[_Span]:
+    """Yield the spans of a journal's `lines`, the last one first. A run begins with an offset of 0."""
     end_group_ms: int | None = None
     end_wall_ms = inf
     last_line_ms = 0
-    delays = _possible_delays(name for name, _ in lines)
-    for number, (name, line_ms) in reversed(list(enumerate(lines))):
-        times = (line_ms, line_ms) if name == "start" else parse_numbers_in_journal_line(name, CLOCK_OFFSET_LINE)
-        if times:
+    delays = _possible_delays(lines)
+    for number, line in reversed(list(enumerate(lines))):
+        name, line_ms = line.name, line.time_ms
+        times = ClockReading(line_ms, line_ms) if name == "start" else line.fact
+        if isinstance(times, ClockReading):
             group_ms, wall_ms = times
-            offset_ms = group_ms - wall_ms if abs(group_ms - wall_ms) > CLOCK_OFFSET_TOLERANCE_MS else 0
+            offset_ms = _offset_ms(times)
             if end_group_ms is None:
                 # An offset outlasts a crash, even if the clock was set back before the next start. But the clocks are
                 # known to agree only up to the run's last line.
@@ -138,22 +144,21 @@ def _spans_from_last(lines: Sequence[tuple[str, int]]) -> Iterator[_Span]:
             last_line_ms = 0 if name == "start" else max(last_line_ms, line_ms)
 
 
+def steps_back(journal: Sequence[JournalLine]) -> Iterator[tuple[JournalLine, JournalLine]]:
+    """Yield the two lines around each time that the peer's wall clock was set back."""
+    return (pair for pair in pairwise(journal) if pair[1].time_ms < pair[0].time_ms - CLOCK_OFFSET_TOLERANCE_MS)
+
+
 class WallClocks:
     """What the journals of some disks record of wall clocks that were set, or that differ."""
 
-    def __init__(self, members: Iterable[Sequence[JournalLine]], old: Iterable[Sequence[JournalLine]]) -> None:
-        named = [[(line.name, line.time_ms) for line in journal] for journal in members]
+    def __init__(self, members: Sequence[Sequence[JournalLine]], old: Iterable[Sequence[JournalLine]]) -> None:
         # A member's offset outlasts its stop. That of a replaced or removed disk no longer matters.
-        lasting = [[("" if name == "stop" else name, time_ms) for name, time_ms in lines] for lines in named]
-        lasting += ([*((line.name, line.time_ms) for line in one), ("stop", one[-1].time_ms)] for one in old)
+        lasting = [[replace(line, name="") if line.name == "stop" else line for line in lines] for lines in members]
+        lasting += ([*lines, replace(lines[-1], name="stop")] for lines in old)
         self._spans = [span for lines in lasting for span in _spans_from_last(lines)]
         # Journals of releases before 1.2.0 show these too.
-        self._steps_back = [
-            (after_ms, before_ms)
-            for lines in named
-            for (_, before_ms), (_, after_ms) in pairwise(lines)
-            if after_ms < before_ms - CLOCK_OFFSET_TOLERANCE_MS
-        ]
+        self._steps_back = [(after.time_ms, before.time_ms) for lines in members for before, after in steps_back(lines)]
 
     def is_ambiguous(self, time_ms: float) -> bool:
         """Return whether a clock that was set back may have shown `time_ms` twice. Such a reading cannot be put in
@@ -175,24 +180,24 @@ class WallClocks:
         return error_ms if error_ms > CLOCK_OFFSET_TOLERANCE_MS else 0
 
 
-def terms_led_ahead_of_wall_clock(journal: Sequence[Row]) -> set[int]:
+def terms_led_ahead_of_wall_clock(journal: Sequence[JournalLine]) -> set[int]:
     """Return the terms that a peer led in a run in which it has found the group's time ahead of its wall clock."""
     boots = set()
     for line in journal:
-        if (times := parse_numbers_in_journal_line(line["name"], CLOCK_OFFSET_LINE)) and times[0] > times[1]:
-            boots.add(line["boot"])
-    return {line["term"] for line in journal if line["name"] == "leader" and line["boot"] in boots}
+        if isinstance(line.fact, ClockReading) and line.fact.group_ms > line.fact.wall_ms:
+            boots.add(line.boot)
+    return {line.term for line in journal if line.name == "leader" and line.boot in boots}
 
 
-def describe_offset_lines(run: Sequence[Row]) -> dict[int, str]:
+def describe_offset_lines(run: Sequence[JournalLine]) -> dict[int, str]:
     """Return the timeline's words for the `CLOCK_OFFSET_LINE` lines of one `run`, by their position in it. The steps by
     which the group's time makes up for an offset get none, except the last. Nor does a possible delay."""
     texts = {}
     before_ms = 0
-    delays = _possible_delays(line["name"] for line in run)
+    delays = _possible_delays(run)
     for number, line in enumerate(run):
-        if number not in delays and (times := parse_numbers_in_journal_line(line["name"], CLOCK_OFFSET_LINE)):
-            offset_ms = times[0] - times[1] if abs(times[0] - times[1]) > CLOCK_OFFSET_TOLERANCE_MS else 0
+        if number not in delays and isinstance(line.fact, ClockReading):
+            offset_ms = _offset_ms(line.fact)
             if before_ms and not offset_ms:
                 texts[number] = "the group's time is within a second of its wall clock again"
             elif not min(before_ms, 0) <= offset_ms <= max(before_ms, 0):

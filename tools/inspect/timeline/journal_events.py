@@ -7,27 +7,32 @@ from dataclasses import replace
 from math import inf
 
 from shardkv.raftlog.journal_lines import (
-    CAUGHT_UP_LINE,
-    CLOCK_OFFSET_LINE,
-    DROPPED_ENTRIES_LINE,
-    LAST_HEARTBEAT_ANSWER_LINE,
-    LAST_HEARTBEAT_SENT_LINE,
     LEADERLESS_LINE,
+    NO_MAJORITY_HEARD_LINE,
     PEER_UNREACHABLE_LINE,
-    SNAPSHOT_LAST_INDEX_LINE,
-    SNAPSHOT_REPLACED_ENTRIES_LINE,
+    ElectionCause,
 )
 from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
+from shardkv.tools.inspect.messages.journal import (
+    Asked,
+    CaughtUp,
+    ClockReading,
+    Compacted,
+    HeartbeatAnswered,
+    HeartbeatSent,
+    JournalLine,
+    Paused,
+    SnapshotReaches,
+    SnapshotReplaces,
+    Truncated,
+)
 from shardkv.tools.inspect.messages.peer_starts import AFTER_A_CRASH, starts_in_journal
-from shardkv.tools.inspect.text.formatting import Row, format_time
+from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.clock_offsets import describe_offset_lines
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.event_reasons import (
-    REASON_ONLY_JOURNAL_LINES,
     Reason,
-    describe_journal_note,
     election_reasons,
-    parse_numbers_in_journal_line,
     step_down_reason,
 )
 from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, PeerRun, StrayError
@@ -35,6 +40,7 @@ from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, PeerRun, S
 IMMEDIATE_STEP_DOWN_MS = 100
 """The time within which a leader's step-down counts as an immediate reaction to another event, such as the end of a
 pause."""
+_FACTS_WITHOUT_EVENT = HeartbeatSent, HeartbeatAnswered, ClockReading, ElectionCause, SnapshotReaches, SnapshotReplaces
 _TEXT_BY_JOURNAL_LINE = {
     "start": "starts, number {boot}",
     "stop": "stops cleanly",
@@ -54,7 +60,7 @@ def journal_events(gid: int, runs: Iterable[PeerRun]) -> Iterator[Event]:
     """Yield the events of one disk's runs, in the order of its journal."""
     follows_logged_stop = False
     for run in runs:
-        for event in _events_of_run(gid, run.disk, [line._asdict() for line in run.lines]):
+        for event in _events_of_run(gid, run.disk, run.lines):
             # The peer took the missing stop for a crash.
             is_mistaken = follows_logged_stop and event.kind == "start"
             yield replace(event, text=event.text.replace(AFTER_A_CRASH, "", 1)) if is_mistaken else event
@@ -98,7 +104,7 @@ def _run_end_event(gid: int, run: PeerRun) -> Event:
     )
 
 
-def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Iterator[Event]:
+def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[JournalLine]) -> Iterator[Event]:
     """Yield the events for the journal lines of one run of a peer. Details from neighbouring lines, such as reasons,
     are merged into each event."""
     elections = election_reasons(run, disk.peer)
@@ -106,14 +112,14 @@ def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Itera
     resumed_ms = -IMMEDIATE_STEP_DOWN_MS  # no pause yet
     # A heartbeat does not tell a peer that it is behind, so it may have written this line too early. The last one
     # counts.
-    superseded = [line for line in run if parse_numbers_in_journal_line(line["name"], CAUGHT_UP_LINE)][:-1]
+    superseded = [line for line in run if isinstance(line.fact, CaughtUp)][:-1]
     offset_texts = describe_offset_lines(run)
     for number, line in enumerate(run):
-        name = line["name"]
+        name = line.name
         before = run[max(number - 2, 0) : number]  # up to two lines explain the one after them
         if number in offset_texts:
             yield replace(_line_event(gid, disk.name, line), text=offset_texts[number])
-        if _belongs_to_another_event(name) or line in superseded:
+        if _belongs_to_another_event(line) or line in superseded:
             continue
         event = _line_event(gid, disk.name, line)
         if name == "start":
@@ -123,8 +129,8 @@ def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Itera
             event = _snapshot_event(event, before)
         elif name in ("candidate", "leader"):
             # Both show why the election began. The journal of an older release does not say.
-            event = _with_reason(event, elections.get((line["boot"], line["term"]), Reason()))
-        elif name == "follow" and line["peer"] is None:  # it has become a follower, and knows no leader
+            event = _with_reason(event, elections.get((line.boot, line.term), Reason()))
+        elif name == "follow" and line.peer is None:  # it has become a follower, and knows no leader
             words = "stops asking for votes" if is_candidate else "steps down"
             # A leader that steps down right after a pause has lost its leadership by that pause.
             has_just_resumed = event.time_ms <= resumed_ms + IMMEDIATE_STEP_DOWN_MS
@@ -133,55 +139,47 @@ def _events_of_run(gid: int, disk: DiskRunEvidence, run: Sequence[Row]) -> Itera
             event = _with_reason(replace(event, kind="step-down", text=f"{words} in term {event.term}"), reason)
         elif event.kind == "pause":
             # The line is written when the pause ends, whereas the event has the time at which it began.
-            resumed_ms = line["time_ms"]
+            resumed_ms = line.time_ms
         # A later line "follow" does not say which role the peer gives up, so remember it.
         if name in ("pre-candidate", "candidate", "leader"):
             is_candidate = name != "leader"
         yield event
 
 
-def _belongs_to_another_event(name: str) -> bool:
-    # "alive", `PEER_UNREACHABLE_LINE` and the last heartbeat or answer date a crash. `REASON_ONLY_JOURNAL_LINES` lines
-    # give the cause of an election or a step-down, `START_FACTS_LINE_PREFIX` describe a start, and the rest an
-    # installed snapshot. `LEADERLESS_LINE` repeats what the requests for votes show. `describe_offset_lines`
-    # chooses among the lines `CLOCK_OFFSET_LINE`.
-    if (
-        name in ("alive", PEER_UNREACHABLE_LINE, LEADERLESS_LINE)
-        or name in REASON_ONLY_JOURNAL_LINES
-        or name.startswith(START_FACTS_LINE_PREFIX)
-    ):
-        return True
-    return any(
-        parse_numbers_in_journal_line(name, form)
-        for form in (
-            CLOCK_OFFSET_LINE,
-            LAST_HEARTBEAT_SENT_LINE,
-            LAST_HEARTBEAT_ANSWER_LINE,
-            SNAPSHOT_LAST_INDEX_LINE,
-            SNAPSHOT_REPLACED_ENTRIES_LINE,
-        )
+def _belongs_to_another_event(line: JournalLine) -> bool:
+    # The last heartbeat or answer, "alive" and an unreachable peer date a crash. `LEADERLESS_LINE` repeats what the
+    # requests for votes show. `describe_offset_lines` chooses among the readings of the clocks. The others explain
+    # the line beside them.
+    return (
+        isinstance(line.fact, _FACTS_WITHOUT_EVENT)
+        or line.name in ("alive", PEER_UNREACHABLE_LINE, LEADERLESS_LINE, NO_MAJORITY_HEARD_LINE)
+        or line.name.startswith(START_FACTS_LINE_PREFIX)  # even if its facts cannot be decoded
     )
 
 
-def _line_event(gid: int, peer: str, line: Row) -> Event:
+def _line_event(gid: int, peer: str, line: JournalLine) -> Event:
     """Return the event for one journal line, without details from other lines. An unknown line is shown by its name and
     term."""
-    name, time_ms = line["name"], line["time_ms"]
-    kind = name if name in _TEXT_BY_JOURNAL_LINE else "journal"
-    text = _TEXT_BY_JOURNAL_LINE.get(name, "{name} in term {term}").format_map(line)
-    event = Event(time_ms, peer, gid, kind, line["term"], text, line["peer"], boot=line["boot"])
-    if numbers := parse_numbers_in_journal_line(name, DROPPED_ENTRIES_LINE):
-        # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
-        text = f"drops {_format_entry_range(*numbers)} from its log: overruled by the leader of term {event.term}"
-        return replace(event, kind="truncation", text=text, index=numbers[0], last_index=numbers[1])
-    if numbers := parse_numbers_in_journal_line(name, CAUGHT_UP_LINE):
-        text = f"has caught up with peer {event.other}, at entry {numbers[0]}"
-        return replace(event, kind="caught-up", text=text, index=numbers[0])
-    if noted := describe_journal_note(name):
-        kind, text, lasted_ms = noted
-        event = replace(event, kind=kind, text=text)
-        if lasted_ms:  # only a pause has a length
-            return replace(event, time_ms=max(time_ms - lasted_ms, 0), until_ms=time_ms, is_interval=True)
+    kind = line.name if line.name in _TEXT_BY_JOURNAL_LINE else "journal"
+    text = _TEXT_BY_JOURNAL_LINE.get(line.name, "{name} in term {term}").format_map(vars(line))
+    event = Event(line.time_ms, peer, gid, kind, line.term, text, line.peer, boot=line.boot)
+    match line.fact:
+        case Truncated(first, last):
+            # Another peer's copy may still be committed later (figure 8 of the Raft paper), or was before a rollback.
+            text = f"drops {_format_entry_range(first, last)} from its log: overruled by the leader of term {line.term}"
+            return replace(event, kind="truncation", text=text, index=first, last_index=last)
+        case CaughtUp(last):
+            text = f"has caught up with peer {line.peer}, at entry {last}"
+            return replace(event, kind="caught-up", text=text, index=last)
+        case Asked():
+            return replace(event, kind="request", text=f"is {line.name}")
+        case Compacted(last, is_repeated):
+            more = ", after more compactions not listed" if is_repeated else ""
+            return replace(event, kind="compaction", text=f"compacts its log up to entry {last}{more}")
+        case Paused(length_ms):
+            text = f"is paused while it leads: its process does not run for {format_duration(length_ms)} or more"
+            since_ms = max(line.time_ms - length_ms, 0)
+            return replace(event, kind="pause", text=text, time_ms=since_ms, until_ms=line.time_ms, is_interval=True)
     return event
 
 
@@ -189,18 +187,17 @@ def _with_reason(event: Event, reason: Reason) -> Event:
     return replace(event, text=event.text + reason.words, cause=reason.cause)
 
 
-def _snapshot_event(event: Event, before: Sequence[Row]) -> Event:
+def _snapshot_event(event: Event, before: Sequence[JournalLine]) -> Event:
     """Return `event` as a snapshot installation, with the index and the replaced entries taken from the journal lines
     `before` it."""
     text, index = "has installed a snapshot of the state, which its leader sent", None
     for line in before:
-        if numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_LAST_INDEX_LINE):
-            index = numbers[0]
+        if isinstance(line.fact, SnapshotReaches):
+            index = line.fact.last
             text += f", up to entry {index}"
-        # This line follows the `SNAPSHOT_LAST_INDEX_LINE` of its snapshot. Without that, it may be about an earlier
-        # one.
-        elif index and (numbers := parse_numbers_in_journal_line(line["name"], SNAPSHOT_REPLACED_ENTRIES_LINE)):
-            text += f"; that replaces its {_format_entry_range(*numbers)}, which it did not know to be committed"
+        # This line follows the last index of its snapshot. Without that, it may be about an earlier one.
+        elif index and isinstance(line.fact, SnapshotReplaces):
+            text += f"; that replaces its {_format_entry_range(*line.fact)}, which it did not know to be committed"
     return replace(event, kind="snapshot", text=text, index=index)
 
 

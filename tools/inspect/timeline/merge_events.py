@@ -45,7 +45,7 @@ from shardkv.tools.inspect.text.formatting import (
     format_noun_with_numbers,
     format_ranges,
 )
-from shardkv.tools.inspect.timeline.clock_offsets import terms_led_ahead_of_wall_clock
+from shardkv.tools.inspect.timeline.clock_offsets import steps_back, terms_led_ahead_of_wall_clock
 from shardkv.tools.inspect.timeline.config_history import (
     CANCEL_REASON_TEXTS,
     config_writes,
@@ -286,10 +286,9 @@ def _clock_skew_events(group: Sequence[PeerTrace], disks: Sequence[PeerTrace]) -
     """Yield events for clocks that went back, and for the greatest difference between each two peers' clocks.
     Differences up to `CLOCK_SKEW_TOLERANCE_MS` are ignored. `disks` are those of `group`, and its old ones."""
     for trace in group:
-        for before, after in pairwise(trace.journal):
-            if after["time_ms"] < before["time_ms"] - CLOCK_SKEW_TOLERANCE_MS:
-                text = f"its clock went back by {format_duration(before['time_ms'] - after['time_ms'])}"
-                yield Event(after["time_ms"], trace.name, trace.gid, "clock", after["term"], text)
+        for before, after in steps_back(trace.journal):
+            text = f"its clock went back by {format_duration(before.time_ms - after.time_ms)}"
+            yield Event(after.time_ms, trace.name, trace.gid, "clock", after.term, text)
     worst: dict[tuple[str, str], tuple[int, int, int]] = {}
     for ahead, behind, by_ms, time_ms, term in _clock_differences(group, disks):
         worst[ahead, behind] = max(worst.get((ahead, behind), (CLOCK_SKEW_TOLERANCE_MS, 0, 0)), (by_ms, time_ms, term))
@@ -307,31 +306,25 @@ def _clock_differences(
     Each item is (peer whose clock is ahead, peer whose clock is behind, by at least how many ms, when, term). A
     message may wait for any time, in the socket of a paused peer for example, so a late reaction to it proves nothing.
     """
-    won = {
-        note["term"]: (trace.name, note["time_ms"])
-        for trace in group
-        for note in trace.journal
-        if note["name"] == "leader"
-    }
+    won = {note.term: (trace.name, note.time_ms) for trace in group for note in trace.journal if note.name == "leader"}
     numbers = {trace.name: trace.head.peer for trace in group}
     close_terms = _terms_won_without_a_spare_vote(group, disks)
     ahead_terms = {term for trace in group for term in terms_led_ahead_of_wall_clock(trace.journal)}
     for trace in group:
         began_ms = _run_beginnings(trace)
         for note in trace.journal:
-            name, term, time_ms = note["name"], note["term"], note["time_ms"]
+            name, term, time_ms = note.name, note.term, note.time_ms
             # If no journal has the election, the line is compared with itself, which shows no difference.
             leader, led_ms = won.get(term, (trace.name, time_ms))
-            # A peer follows a leader only after its election. A line without a `peer` is a step-down, and proves
-            # nothing.
-            if name == "follow" and note["peer"] is not None:
+            # A peer follows a leader only after its election.
+            if note.names_leader:
                 yield leader, trace.name, led_ms - time_ms, led_ms, term
-            elif name == "vote" and note["peer"] == numbers[leader]:
+            elif name == "vote" and note.peer == numbers[leader]:
                 if term in close_terms:  # the win came after this vote
                     yield trace.name, leader, time_ms - led_ms, time_ms, term
                 # The request was sent before the win, and no socket is older than its process.
-                elif note["boot"] in began_ms:
-                    yield trace.name, leader, began_ms[note["boot"]] - led_ms - MAX_VOTE_REQUEST_WAIT_MS, time_ms, term
+                elif note.boot in began_ms:
+                    yield trace.name, leader, began_ms[note.boot] - led_ms - MAX_VOTE_REQUEST_WAIT_MS, time_ms, term
         for run, later in pairwise(trace.runs):  # a leader has the entries of earlier terms before it is elected
             # An entry has the group's time. Unless that was ahead, its leader's wall clock showed at least as much.
             if run["term"] in won and later["term"] in won and run["term"] not in ahead_terms:
@@ -341,9 +334,9 @@ def _clock_differences(
 
 def _run_beginnings(trace: PeerTrace) -> dict[int, int]:
     """Return the time of the first journal line of each run of a peer, by boot number."""
-    began_ms = {note["boot"]: note["time_ms"] for note in reversed(trace.journal)}
+    began_ms = {note.boot: note.time_ms for note in reversed(trace.journal)}
     if len(trace.journal) >= MAX_JOURNAL_LINES:  # a full journal has dropped the beginning of its first run
-        del began_ms[trace.journal[0]["boot"]]
+        del began_ms[trace.journal[0].boot]
     return began_ms
 
 
@@ -353,10 +346,10 @@ def _terms_won_without_a_spare_vote(group: Sequence[PeerTrace], disks: Sequence[
     voters = max(shapes, key=lambda shape: shape.last).voters if shapes else ()
     # A disk that replaces a lost one starts in term 0, and lacks the votes of that one.
     first_terms = {
-        trace.head.peer: min((note["term"] for note in trace.journal if note["term"]), default=inf) for trace in group
+        trace.head.peer: min((note.term for note in trace.journal if note.term), default=inf) for trace in group
     }
     known_after = max((first_terms.get(peer, inf) for peer, _ in voters), default=inf)
-    votes = Counter((note["term"], note["peer"]) for disk in disks for note in disk.journal if note["name"] == "vote")
+    votes = Counter((note.term, note.peer) for disk in disks for note in disk.journal if note.name == "vote")
     with_spare = {term for (term, _), count in votes.items() if count > len(voters) // 2}
     return {term for term, _ in votes if term > known_after} - with_spare
 
@@ -420,9 +413,9 @@ def _learner_promotions(group: GroupHistory, disks: Sequence[PeerTrace]) -> Iter
         member = [disk.head.peer, disk.head.incarnation]
         if member in before.learners and member in change.voters:
             # A learner writes this line when it has caught up. A line from a later term cannot have led to this entry.
-            ready = (line for line in disk.journal if line["name"] == "recovered" and line["term"] <= change.term)
+            ready = (line for line in disk.journal if line.name == "recovered" and line.term <= change.term)
             if line := next(ready, None):
-                yield (change.term, change.index), line["time_ms"]
+                yield (change.term, change.index), line.time_ms
 
 
 def _in_log_order(group: Sequence[PeerTrace], entries: Iterable[Event], journals: Sequence[Event]) -> list[Event]:

@@ -21,15 +21,12 @@ from typing import Literal, NamedTuple
 
 from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS, RaftConfig
 from shardkv.raftlog.journal_lines import (
-    LAST_HEARTBEAT_ANSWER_LINE,
-    LAST_HEARTBEAT_SENT_LINE,
     PEER_UNREACHABLE_LINE,
     ElectionCause,
 )
 from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.messages.disk_facts import JournalLine
-from shardkv.tools.inspect.timeline.event_reasons import parse_numbers_in_journal_line
+from shardkv.tools.inspect.messages.journal import HeartbeatAnswered, HeartbeatSent, JournalLine
 
 MAX_LEADER_LOSS_DETECTION_MS = round(1000 * RaftConfig().idle_heartbeat_s) + 2 * MAX_ELECTION_TIMEOUT_MS
 """The longest time that a running follower takes to notice that its leader is gone, whatever its settings."""
@@ -55,12 +52,11 @@ class DiskRunEvidence:
     @classmethod
     def of_trace(cls, trace: PeerTrace) -> DiskRunEvidence:
         """Build the record of a disk from its `trace`."""
-        journal = [JournalLine(*(row[key] for key in JournalLine._fields)) for row in trace.journal]
         entry_times: dict[int, int] = {}
         for entries in (*trace.kept, *trace.runs):
             entry_times[entries["term"]] = max(entry_times.get(entries["term"], 0), entries["to_ms"])
         head = trace.head
-        return cls(trace.name, head.peer, head.incarnation, head.running, journal, entry_times, trace.known_ends)
+        return cls(trace.name, head.peer, head.incarnation, head.running, trace.journal, entry_times, trace.known_ends)
 
 
 class MissedContact(NamedTuple):
@@ -238,10 +234,6 @@ def _run_with_known_exit(run: PeerRun, end: KnownProcessExit) -> PeerRun:
 
 # --- what the other disks know ----------------------------------------------------------------------------------------
 
-_LAST_HEARTBEAT_PREFIX, _LAST_ANSWER_PREFIX = (
-    form.partition("{")[0] for form in (LAST_HEARTBEAT_SENT_LINE, LAST_HEARTBEAT_ANSWER_LINE)
-)
-
 
 class _LifeEvidence:
     """The evidence that the `disks` of one group hold about when the other peers were alive, and when they were found
@@ -269,11 +261,11 @@ class _LifeEvidence:
         """Collect the evidence in the journal of `disk` about when other peers were alive or gone."""
         followed = None
         started_ms = 0
-        for time_ms, boot, name, term, peer in disk.journal:
+        for line in disk.journal:
+            time_ms, boot, name, term, peer = line.time_ms, line.boot, line.name, line.term, line.peer
             if name == "start":
                 started_ms = time_ms
-            elif name == "follow" and peer is not None:
-                # The line names a leader. Without a `peer`, it would only say that this peer has stepped down.
+            elif line.names_leader:
                 followed = boot, term
                 # The leader's message may have waited in a socket, but no socket is older than its process.
                 # The line's own time is the earlier one only if the clock was set back.
@@ -285,19 +277,14 @@ class _LifeEvidence:
                 self._failed_dials[peer].append(MissedContact(time_ms, f"{disk.name} could not reach it"))
             # `peer` led the term before, and may be the candidate itself. The other causes of an election, a hand-over
             # and a start, do not mean that a leader was missed.
-            elif name in (ElectionCause.DEAD_LEADER, ElectionCause.TIMEOUT) and peer != disk.peer:
+            elif line.fact in (ElectionCause.DEAD_LEADER, ElectionCause.TIMEOUT) and peer != disk.peer:
                 self._successions[peer].append(MissedContact(time_ms, f"{disk.name} began an election to succeed it"))
-            elif name.startswith(_LAST_HEARTBEAT_PREFIX) and (
-                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_SENT_LINE)
-            ):
+            elif isinstance(line.fact, HeartbeatSent):
                 # The group's time may be ahead of the wall clocks, but no heartbeat arrives before it is sent.
-                self._led_until[term] = max(self._led_until[term], min(numbers[0], time_ms))
+                self._led_until[term] = max(self._led_until[term], min(line.fact.sent_ms, time_ms))
                 self._heartbeats_from = min(self._heartbeats_from, term)
-            elif name.startswith(_LAST_ANSWER_PREFIX) and (
-                numbers := parse_numbers_in_journal_line(name, LAST_HEARTBEAT_ANSWER_LINE)
-            ):
-                # The numbers are the follower's incarnation, and when the heartbeat that it answered was sent.
-                self._answers[peer, numbers[0]].append((time_ms, numbers[1]))
+            elif isinstance(line.fact, HeartbeatAnswered):
+                self._answers[peer, line.fact.incarnation].append((time_ms, line.fact.sent_ms))
 
     def dated(self, run: PeerRun) -> PeerRun:
         """Return `run` with the time of its crash narrowed down by the evidence of all disks. A run that did not crash

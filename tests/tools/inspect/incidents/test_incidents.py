@@ -240,7 +240,7 @@ def test_no_lane_shows_a_leader_or_its_silent_followers_after_it_has_stepped_dow
     traces = read_peer_traces(judge([write_group(tmp_path, (), [DESERTED, FOLLOWS, FOLLOWS])]))
     for trace in traces:
         trace.head = replace(trace.head, running=True)
-    traces[0].journal.append(traces[0].journal[-2] | {"time_ms": NOON_MS + 11_900})
+    traces[0].journal.append(replace(traces[0].journal[-2], time_ms=NOON_MS + 11_900))
     lanes = build_timeline_page(traces, timeline_events(traces), []).blocks[0].lanes
     at_the_end = [[span.kind for span in lane.spans if span.end and span.begin < 11 < span.end] for lane in lanes]
     assert at_the_end == [["candidate"], ["unknown"], ["unknown"]]
