@@ -25,7 +25,7 @@ from shardkv.tools.backup.file import Header, is_backup, open_backup
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.backup.runs import default_temp_folder
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
-from shardkv.tools.inspect.checks.doubts import AvailableDisks
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, open_doubts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each, is_address
 from shardkv.tools.inspect.history.mass_writes import mass_writes_in_progress_at
@@ -42,6 +42,7 @@ from shardkv.tools.inspect.messages.time_query import (
 from shardkv.tools.inspect.point_in_time.group_state import GroupStateReader, TimeQuery
 from shardkv.tools.inspect.point_in_time.shard_owners import MissingShard, authoritative_copy
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
+from shardkv.tools.inspect.text.time_parser import LOG_TIME_SUFFIX
 
 
 class KeyAt(NamedTuple):
@@ -263,21 +264,8 @@ class _ClusterQuery:
             if gid in involved:
                 cluster.limits += group.limits()
                 cluster.notes += group.notes(cluster.header.began_ms)
-                self._add_doubts(cluster, group)
-
-    def _add_doubts(self, cluster: ClusterAt, group: GroupStateReader) -> None:
-        if group.found is None or group.gid not in self._available.gids:
-            return
-        owned = {shard for shard, gid in enumerate(self._controllers.owners) if gid == group.gid}
-        # An old copy may have gone on without a shard that it had got by this time, or with one that it had lost.
-        has_its_shards = all((copy.gid == group.gid) == (shard in owned) for shard, copy in cluster.copies.items())
-        for doubt in self._available.faults(group.gid):
-            # A group that has gone on after a loss has really had this state. So has one with a later commit.
-            is_its_state = doubt.kind == "loss" or (doubt.kind == "old" and group.found.passed and has_its_shards)
-            if is_its_state or doubt.kind == "maybe-old":  # a limit would change the exit code
-                cluster.notes.append(doubt.sentence)
-            else:
-                cluster.limits.append(doubt.text)
+                if group.found is not None and gid in self._available.gids:
+                    cluster.limits += open_doubts(self._available.faults(gid))
 
     def _mass_write_notes(self, at_ms: int) -> Iterator[str]:
         histories = {gid: group.history for gid, group in self._groups.items() if gid not in self._without}
@@ -287,7 +275,7 @@ class _ClusterQuery:
         knows_all_groups = bool(self._controllers.owners)
         for write in mass_writes_in_progress_at(groups, self._query.shards, at_ms, self._query.keys):
             text = replace(write, whole=write.whole and knows_all_groups).text
-            yield f"this time is in the middle of {text}. Only to undo that, use {write.before}"
+            yield f"this time is in the middle of {text}. Only to undo that, use {write.before}{LOG_TIME_SUFFIX}"
 
     def _fail_for_missing_shards(self, missing: Mapping[int, int | None]) -> None:
         """Raise `Failure` for missing shards, unless the user has left out their group.
