@@ -44,12 +44,20 @@ import trio
 from shardkv.client.session import decode_get_reply, result_of
 from shardkv.config import MAX_CONFIG_NUM, MAX_GID, ShardConfig
 from shardkv.ctrler.api import PastConfig
+from shardkv.ctrler.authors import current_author
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.raftlog.authors import operation_authored_by_leader
 from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads_stored
-from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, OperationOutcome, ReplicatedStateMachine, Unknown
+from shardkv.raftlog.machine import (
+    Applied,
+    NotLeader,
+    NotTaken,
+    OperationOutcome,
+    ReplicatedStateMachine,
+    Unknown,
+    plain,
+)
 from shardkv.wire.limits import checked_config_num, checked_int, checked_shard
 from shardkv.wire.protocol import Method, Put, checked_identity, encode_command
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Versioned, decode_reply, version_number_of
@@ -369,7 +377,8 @@ class LocalStore:
 
     async def put(self, key: str, value: bytes, version: int) -> int:
         """Write as `ConfigStore.put` does. The write is proposed only once, so it needs no session."""
-        operation = operation_authored_by_leader(encode_command(Put(key.encode(), value, version)))
+        operation = plain(encode_command(Put(key.encode(), value, version)))
+        operation.token = current_author()
         answer = _ResultFuture()
         self._group.submit(operation, answer.set)
         outcome: OperationOutcome = await answer.wait()

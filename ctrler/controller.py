@@ -35,6 +35,7 @@ from shardkv.client.router import Routing
 from shardkv.config import NO_OWNER_GID, NSHARDS, ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.attempt import ChangeAttempt, ChangeProgress
+from shardkv.ctrler.authors import writing_as
 from shardkv.ctrler.cleanup import CLEANUP_TASK_TIMEOUT_S, Cleaner
 from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
@@ -76,6 +77,7 @@ from shardkv.ctrler.repairs import (
 from shardkv.ctrler.running_change import RunningChange
 from shardkv.ctrler.upgrade import check_and_raise_joiner_level
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.raftlog.authors import LEADER_AUTHOR
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import HIGHEST_LEVEL
 from shardkv.shell import command
@@ -309,7 +311,8 @@ class Controller:
         num = change.config.num
         cleanup: CleanupRecord | None = None
         while state.running is not None and state.running.config.num == num:
-            with trio.CancelScope() as self._change_scope:
+            # These steps follow from the post. The request that is being served may even be another one.
+            with writing_as(LEADER_AUTHOR), trio.CancelScope() as self._change_scope:
                 try:
                     return await self._carry_out(state, state.running)
                 except ChangeOver:

@@ -16,7 +16,8 @@ from shardkv.raftlog.machine import Operation, plain
 ANONYMOUS_AUTHOR: Final = b""
 """A caller of a cluster without tokens."""
 LEADER_AUTHOR: Final = b"self"
-"""No caller: the leader itself made the operation, to expire keys or to write a record as the controller."""
+"""No caller: the leader itself made the operation, to expire keys or to carry out a change as the controller. Before
+2.0.0, a controller wrote all records under this name, even those that a caller had asked for."""
 PEER_AUTHOR: Final = b"peer"
 """A caller with the cluster's secret, such as a controller that moves a shard."""
 OPERATOR_AUTHOR: Final = b"admin"

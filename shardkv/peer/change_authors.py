@@ -1,8 +1,8 @@
 """A leader tells its journal who has asked for a change of the configuration, of the members or of the leader.
 
-The log cannot say that: a controller writes its records in its own name, and an entry with new members has no author.
-The line is written with the leader's next save, which the change itself causes. It records a request, which may still
-be refused.
+The log has only a part of that: an entry with new members has no author, and no entry has a caller's address. The line
+is written with the leader's next save, which the change itself causes. It records a request, which may still be
+refused.
 """
 
 from __future__ import annotations

@@ -286,8 +286,7 @@ class GroupServer:
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)
 
-        request = call.request
-        operation.token = ANONYMOUS_AUTHOR if self._authors is None else self._authors.get(request.token, request.token)
+        operation.token = self.author_of(call.request)
         # A step of a move has no session, but may be repeated. So its repeats may share one log entry.
         self.group.submit(operation, reply, idempotent=call.method == _MOVE_METHOD)
 
@@ -306,6 +305,10 @@ class GroupServer:
                 return self.not_leader(None)  # it certainly had no effect, so the client may try again
             case Unknown(why):
                 return error(Code.MAYBE, why)
+
+    def author_of(self, request: Request) -> bytes:
+        """Return the name that the log gets for the sender of `request` (`shardkv.raftlog.authors`)."""
+        return ANONYMOUS_AUTHOR if self._authors is None else self._authors.get(request.token, request.token)
 
     def not_leader(self, leader: int | None) -> list[Any]:
         """Return the reply that sends a client to the leader, if the leader is known."""

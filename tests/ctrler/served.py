@@ -34,6 +34,7 @@ class Peer:
             rig.solo.box.machine,
             rig.group_of,
             lambda leader: error(Code.NOT_LEADER, leader, None),
+            author_of=lambda request: request.token,
             nonce=b"peer",
             shards=rig.shards,
             wall_ms=lambda: 7,
@@ -43,8 +44,9 @@ class Peer:
         )
         rig.nursery.start_soon(self.service.run)
 
-    def send(self, method, *args, role=Role.ADMIN):
+    def send(self, method, *args, role=Role.ADMIN, token=None):
         request = Request(method, args, role)
+        request.token = token or request.token
         ArgumentChecker(self.service.on_request, METHODS).on_requests([request])
         return request
 

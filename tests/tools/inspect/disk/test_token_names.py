@@ -76,7 +76,7 @@ def test_each_way_to_write_is_named_and_no_token_is_stored(tmp_path, monkeypatch
         "a peer",
         "the leader itself",
     }
-    assert {name for _, name in written(folder / "server-0-0")} == {"the leader itself"}
+    assert {name for _, name in written(folder / "server-0-0")} == {"the leader itself", "the operator", "a peer"}
     files = b"".join(file.read_bytes() for file in folder.glob("server-[12]-0/log/data.mdb"))
     shop, operator = Token.parse(token), Token.parse((folder / "admin.token").read_text())
     for secret in (shop.secret, shop.verifier, operator.secret, operator.verifier, token_id(operator.verifier)):
