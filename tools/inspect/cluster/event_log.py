@@ -25,6 +25,8 @@ append begins with as many zero bytes as it had."""
 TRACEBACK_HEADER = "Traceback (most recent call last):"
 NONFATAL_TRACEBACK_PREFIXES = ("Exception ignored", "Exception in thread")
 """Python prints one of these before the traceback of an exception that does not end the process."""
+CHAINED_TRACEBACK_PREFIXES = ("During handling of the above exception", "The above exception was the direct cause")
+"""Python prints one of these between the tracebacks of chained exceptions."""
 MAX_ERROR_TEXT_CHARS = 500
 _KEY_EVENT = re.compile(r'"event"\s*:\s*"(?:imported|recovered|leader|follower|error|stopped|end)"')
 """The events that `_Summarizer` tells apart. Any other event shows only that its process was alive."""
@@ -308,12 +310,13 @@ class _Tracebacks:
 
     def add(self, line: str) -> None:
         """Take the next line of the text."""
-        before, self._before = self._before, line
+        # Empty lines must not matter, because systemd's journal drops them.
+        before, self._before = self._before, line if line.strip() else self._before
         if TRACEBACK_HEADER in line:
             self._last_traceback, self._awaits_message = [line], True
             if not line.lstrip().startswith("|"):  # that is a member of an exception group
-                # After an empty line comes a chained exception, which shares the fate of the one before.
-                is_chained_to_survived = self._is_survived and not before.strip()
+                # A chained exception shares the fate of the one before.
+                is_chained_to_survived = self._is_survived and before.startswith(CHAINED_TRACEBACK_PREFIXES)
                 self._is_survived = before.startswith(NONFATAL_TRACEBACK_PREFIXES) or is_chained_to_survived
                 self.any_fatal |= not self._is_survived
         elif self._awaits_message:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import traceback
 import tracemalloc
 from itertools import pairwise
 from pathlib import Path
@@ -19,6 +20,7 @@ from shardkv.tools.cluster.processes import last_error
 from shardkv.tools.common.failure import EXIT_USAGE
 from shardkv.tools.inspect.cluster import event_log
 from shardkv.tools.inspect.cluster.event_log import (
+    CHAINED_TRACEBACK_PREFIXES,
     NONFATAL_TRACEBACK_PREFIXES,
     TRACEBACK_HEADER,
     EventLogSummary,
@@ -42,9 +44,10 @@ class WholeText:
     @property
     def any_fatal(self) -> bool:
         is_survived = False
-        for before, line in pairwise(["", *self.lines]):
+        for before, line in pairwise(["", *filter(str.strip, self.lines)]):
             if TRACEBACK_HEADER in line and not line.lstrip().startswith("|"):
-                is_survived = before.startswith(NONFATAL_TRACEBACK_PREFIXES) or (is_survived and not before.strip())
+                is_chained = before.startswith(CHAINED_TRACEBACK_PREFIXES)
+                is_survived = before.startswith(NONFATAL_TRACEBACK_PREFIXES) or (is_survived and is_chained)
                 if not is_survived:
                     return True
         return False
@@ -99,7 +102,7 @@ PLAIN_TEXT = st.sampled_from(
     [
         *TRACEBACK,
         *["\n".join(TRACEBACK)] * 4,
-        *(f"{prefix} 1\n{TRACEBACK_HEADER}" for prefix in NONFATAL_TRACEBACK_PREFIXES),
+        *(f"{prefix} 1\n{TRACEBACK_HEADER}" for prefix in NONFATAL_TRACEBACK_PREFIXES + CHAINED_TRACEBACK_PREFIXES),
         f"  + Exception Group {TRACEBACK_HEADER}",
         f"    | {TRACEBACK_HEADER}",
         '    |   File "group.py", line 9, in member',
@@ -128,9 +131,9 @@ def test_skipping_lines_does_not_change_the_summary(
 
 
 def two_runs_with_tracebacks() -> bytes:
-    traceback = "\n".join([*TRACEBACK, ""]).encode()
-    first_run = as_line(start_event(0, 3)) + traceback + b"".join(as_line({"time": ms, **REFUSAL}) for ms in (7, 8, 9))
-    second_run = as_line({"time": 20, "event": "imported"}) + as_line(start_event(0, 3)) + traceback
+    printed = "\n".join([*TRACEBACK, ""]).encode()
+    first_run = as_line(start_event(0, 3)) + printed + b"".join(as_line({"time": ms, **REFUSAL}) for ms in (7, 8, 9))
+    second_run = as_line({"time": 20, "event": "imported"}) + as_line(start_event(0, 3)) + printed
     return first_run + second_run
 
 
@@ -152,6 +155,22 @@ def test_any_event_dates_a_run_and_shows_that_a_traceback_was_survived(tmp_path:
     assert [(death.launched_ms, death.why) for death in summary.deaths] == [
         (20, "KeyError: 7 (peer.py, line 7, in run)")
     ]
+
+
+@pytest.mark.parametrize("has_empty_lines", [True, False], ids=["a file", "systemd's journal"])
+@pytest.mark.parametrize("link", ["__cause__", "__context__"])
+def test_a_chained_exception_is_survived_with_the_one_before_but_a_later_one_is_not(
+    tmp_path: Path, link: str, has_empty_lines: bool
+) -> None:
+    with pytest.raises(KeyError) as first:
+        {}.pop("one")
+    with pytest.raises(KeyError) as second:
+        {}.pop("two")
+    setattr(second.value, link, first.value)
+    survived = "Exception in thread Thread-1:\n" + "".join(traceback.format_exception(second.value))
+    for text, deaths in (survived, 0), ("\n".join([survived, *TRACEBACK]), 1):
+        printed = text if has_empty_lines else text.replace("\n\n", "\n")
+        assert len(write_and_read(tmp_path, as_line(start_event(0, 3)) + printed.encode()).deaths) == deaths
 
 
 @pytest.mark.parametrize(("boot", "is_start"), [(3, True), (None, True), ("3", False), (3.0, False)])
