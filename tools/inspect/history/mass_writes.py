@@ -10,8 +10,7 @@ from shardkv.tools.inspect.messages.time_query import KeyRange, format_iso_time
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 
 MASS_DELETE_MIN_KEYS = 100
-"""The number of single deletes from which a run counts as a mass delete, even though it has no batch. A run without a
-session never counts."""
+"""The number of single deletes from which a run counts as a mass delete, even though it has no batch."""
 
 
 @dataclass(frozen=True)
@@ -44,19 +43,15 @@ class MassWrite:
         """Its description for the user."""
         doubt = "" if self.whole else " (it may have begun earlier: not all entries before it are at hand)"
         unit = "writes" if self.kind == "load" else "keys"  # a load may write the same few keys many times
+        writer = f"client {self.client}" if int(self.client, 16) else "writers without a session"
         return (
             f"a mass {self.kind} of {self.keys:,} {unit} in {format_noun_with_numbers('group', self.groups)} by "
-            f"client {self.client}, "
-            f"from {format_iso_time(self.first_ms)} to {format_iso_time(self.last_ms)}{doubt}"
+            f"{writer}, from {format_iso_time(self.first_ms)} to {format_iso_time(self.last_ms)}{doubt}"
         )
 
 
 def _is_mass_write(run: WriteRun) -> bool:
-    return (
-        bool(run.client)
-        and run.kind in ("delete", "load")
-        and run.named >= (2 if run.is_batch else MASS_DELETE_MIN_KEYS)
-    )
+    return run.kind in ("delete", "load") and run.named >= (2 if run.is_batch else MASS_DELETE_MIN_KEYS)
 
 
 def mass_writes_affecting_key(runs: Iterable[WriteRun]) -> list[WriteRun]:

@@ -15,7 +15,7 @@ import shardkv
 from shardkv.testing import ProcessCluster
 from shardkv.tools.cli.data import delete
 from shardkv.tools.inspect.messages.time_query import format_iso_time
-from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
+from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
 from shardkv.tools.testkit.sim_cluster.world import simulate
 from tests.tools.inspect.helpers import read_in_process, run
@@ -70,6 +70,27 @@ def test_one_key_leads_to_the_time_before_all_batches(tmp_path, kind: str) -> No
         owner = json.loads(run("history", tmp_path, KEYS[-1], "--json")[1].splitlines()[0])["peer"]
         shutil.rmtree(tmp_path / ({"server-1-0", "server-2-0"} - {owner}).pop() / "past")
         assert not mass_write(KEYS[-1])["whole"]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("size", [1, 50], ids=["single deletes", "batches"])
+def test_a_time_inside_a_mass_delete_without_a_session_gets_the_warning(tmp_path, size: int) -> None:
+    keys = [f"user/{n:03}" for n in range(100)]
+
+    async def body(world) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
+        await cluster.client().put_many(dict.fromkeys(keys, b"good"), check=True)
+        kv = cluster.client(sessions=False)
+        for at in range(0, len(keys), size):
+            await trio.sleep(0.01)
+            await (kv.delete(keys[at]) if size == 1 else kv.delete_many(keys[at : at + size]))
+        write_directories(cluster._raft_groups(), tmp_path)
+
+    simulate(body, seed=1)
+    with read_in_process():
+        (found,) = json.loads(run("history", tmp_path, keys[0], "--json")[1].splitlines()[-1])["mass_writes"]
+        said = run("scan", tmp_path, "--at", format_iso_time(found["first_ms"] + 1))[2]
+    assert "in the middle of a mass delete of 100 keys in group 1 by writers without a session" in said
 
 
 @pytest.fixture(scope="module")
