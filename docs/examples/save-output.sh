@@ -13,7 +13,16 @@ copy=$file.$$
 trap 'rm -f "$copy"' EXIT
 cp -p "$file" "$copy"
 
-awk '
+LC_ALL=C awk '
+    # journald splits a line after 48 KiB, and container runtimes after 16 KiB. Join the pieces of such an event.
+    piece != "" && /^[{]"/ { print piece; piece = "" }
+    { $0 = piece $0; piece = "" }
+    /^[{]/ && length($0) % 16384 == 0 { piece = $0; next }
+    { print }
+    END { if (piece != "") print piece }
+' | awk '
+    NF == 0 { next }  # only some sources have empty lines, so they must not count
+
     # An event is unique, because it has its time. Other lines, such as those of a traceback, can repeat. They are told
     # apart by their distance from the event before them.
     /^[{].*[}]$/ { event = $0; distance = 0 }

@@ -42,6 +42,7 @@ def test_the_page_shows_the_shipped_unit() -> None:
         pytest.param(["{1}", "{1} {2} a {1} {2} a"], "{1} {2} a", id="a known run twice"),
         pytest.param(["{1} {2", "{1} {2} {3}"], "{1} {2 {2} {3}", id="cut short"),
         pytest.param(["{1} {2}", "{1} {3}"], "{1} {2} {3}", id="the source was rolled back"),
+        pytest.param(["{1} a  {1} a b"], "{1} a b", id="an empty line between two copies of a run"),
     ],
 )
 def test_the_script_keeps_each_line_once(tmp_path: Path, outputs: list[str], saved: str) -> None:
@@ -53,6 +54,24 @@ def test_the_script_keeps_each_line_once(tmp_path: Path, outputs: list[str], sav
         assert ("no event" in done.stderr) == (not output)
     assert file.read_text().splitlines() == saved.split()
     assert list(file.parent.iterdir()) == [file]
+
+
+@pytest.mark.parametrize("piece_bytes", [48 << 10, 16 << 10])
+@pytest.mark.parametrize("event_bytes", [48 << 10, 50_000, 96 << 10, 100_000])
+def test_the_script_joins_the_pieces_of_a_long_event(tmp_path: Path, piece_bytes: int, event_bytes: int) -> None:
+    events = [f'{{"time":{time_ms},"config":"'.ljust(event_bytes - 2, "7") + '"}' for time_ms in (1, 2)]
+    pieces = [event[at : at + piece_bytes] for event in events for at in range(0, event_bytes, piece_bytes)]
+    for _ in range(2):
+        subprocess.run(["sh", SCRIPT, tmp_path / "saved"], input="\n".join(pieces), text=True, check=True)
+    assert (tmp_path / "saved").read_text().splitlines() == events
+
+
+def test_a_complaint_of_kubectl_without_a_line_break_costs_no_event(tmp_path: Path) -> None:
+    (tmp_path / "docs").symlink_to(ROOT / "docs")
+    kubectl = 'kubectl() { if [ "$3" ]; then printf "unable to retrieve container logs"; else echo {1}; fi; }'
+    saving, _ = code_blocks(section("services.md", "From Kubernetes"), "console")
+    subprocess.run(["sh", "-c", f"{kubectl}\n{saving}"], cwd=tmp_path, check=True)
+    assert (tmp_path / "gathered/logs/server-1-0.jsonl").read_text() == "{1}\n"
 
 
 class Machine(Shell):
