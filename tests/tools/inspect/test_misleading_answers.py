@@ -99,7 +99,7 @@ def test_json_has_whole_keys_and_values(tmp_path: Path) -> None:
 
 def test_text_with_line_breaks_is_text(tmp_path: Path) -> None:
     directory = peer_with(tmp_path, p.Put(b"k", b"it's\none\\"), p.Put(b"l", b"0x0a"), p.Put(b"m", b"\x1b\n"))
-    for words in (["log"], ["history", "k"], ["get", "k", "--through-log"], ["scan", "--through-log"]):
+    for words in (["log"], ["history", "k"], ["get", "k"], ["scan"]):
         out = run(words[0], directory, *words[1:], "--shards", 1)[1]
         assert r"$'it\'s\none\\'" in out
     assert "0x0a" in out and "0x1b0a" in out

@@ -72,7 +72,7 @@ def test_no_verb_changes_or_makes_a_file(real, tmp_path):
         ["verify"],
         ["info"],
         ["log"],
-        ["get", "big", "--through-log"],
+        ["get", "big"],
         ["scan"],
         ["sessions"],
         ["history", "big"],
@@ -313,13 +313,14 @@ DAMAGE = {
 
 @pytest.mark.parametrize("cause", DAMAGE)
 def test_a_lost_log_does_not_hide_the_state(real, cause):
-    intact = json.loads(run("get", real, "big", "--json")[1])
+    intact = json.loads(run("get", real, "big", "--snapshot", "--json")[1])
     DAMAGE[cause](real / "log")
-    code, out, errors = run("get", real, "big", "--json")
-    assert (code, json.loads(out)) == (0, intact | {"last": None}) and cause in errors
+    for options, expected in (([], 3), (["--snapshot"], 0)):
+        code, out, errors = run("get", real, "big", *options, "--json")
+        assert (code, json.loads(out)) == (expected, intact | {"last": None}) and cause in errors
     code, out, _ = run("info", real, "--json")
     assert code == 1 and json.loads(out)["applied"] == intact["at"] and cause in json.loads(out)["without_log"]
-    for words in (["get", real, "big", "--through-log"], ["log", real], ["verify", real]):
+    for words in (["scan", real, "--sizes"], ["sessions", real], ["log", real], ["verify", real]):
         code, out, errors = run(*words)
         assert code and cause in " ".join((out + errors).split()), words
 

@@ -3,7 +3,6 @@ key prefixes."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Iterator
 
 import click
@@ -40,7 +39,7 @@ def peer_value_lengths(
 def show_sizes(rows: Iterable[tuple[bytes, int]], prefix: bytes, limit: int, in_hex: bool, as_json: bool) -> None:
     """Group the (key, value length) pairs `rows` by the next part of the key after `prefix`, and print the `limit`
     largest groups and the total."""
-    found = prefix_sizes(rows, prefix, min(limit, sys.maxsize))
+    found = prefix_sizes(rows, prefix, limit)
     if as_json:
         for part in found.largest:
             amounts = {"followed_by": part.followed_by, "keys": part.keys, "bytes": part.size}

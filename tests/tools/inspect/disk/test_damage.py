@@ -122,7 +122,7 @@ COMMANDS: list[list[str]] = [
     ["log", "DIR", "--json"],
     ["log", "DIR", "--format", "diag"],
     ["get", "DIR", "key-1"],
-    ["get", "DIR", "key-1", "--through-log"],
+    ["get", "DIR", "key-1", "--snapshot"],
     ["scan", "DIR", "--limit", "9"],
     ["sessions", "DIR"],
     ["history", "DIR", "key-7"],

@@ -129,7 +129,7 @@ def test_no_text_on_a_disk_commands_the_terminal(tmp_path: Path) -> None:
     ]
     directory = PeerBuilder(0, [command(2, 2, *evil)], 2, gid=0).write(tmp_path)
     assert len(lines("log", directory, "--from", 2)) == len(evil)
-    for verb, *rest in (["log", "--outcomes"], ["scan", "--through-log"], ["history", "request/ab"], ["history", EVIL]):
+    for verb, *rest in (["log", "--outcomes"], ["scan"], ["history", "request/ab"], ["history", EVIL]):
         code, out, _ = run(verb, directory, *rest)
         assert code == 0 and out.replace("\n", "").isprintable()
 
@@ -203,13 +203,13 @@ def test_a_scan_takes_keys_as_it_shows_them_and_shows_when_they_expire(tmp_path:
     directory = PeerBuilder(0, [command(2, 2, *puts, brief, time_ms=NOON_MS)], 2, gid=0).write(tmp_path)
 
     def keys(*bounds: str) -> list[str]:
-        return [line.split()[0] for line in run("scan", directory, "--through-log", *bounds)[1].splitlines()[1:-1]]
+        return [line.split()[0] for line in run("scan", directory, *bounds)[1].splitlines()[1:-1]]
 
     assert keys("--prefix", "0xff") == keys("--start", "0xff") == ["0xff", "0xffff"]
     assert keys("--start", "a", "--stop", "0xff") == ["a", "0xfe"]
     assert keys("--start", "0xfe", "--limit", "2") == ["'0xfe'", "a"]  # the text goes first
     for verb, *rest in (["scan"], ["get", "0xffff"]):
-        assert run(verb, directory, *rest, "--through-log")[1].count("expires at 2023-11-14 22:14:20.000") == 1
+        assert run(verb, directory, *rest)[1].count("expires at 2023-11-14 22:14:20.000") == 1
 
 
 def test_reading_goes_on_past_damaged_entries(past: ModelledLog, tmp_path: Path) -> None:
@@ -238,7 +238,7 @@ def test_the_number_of_shards_is_never_guessed(past: ModelledLog, tmp_path: Path
     directory = past.write(tmp_path, 2, 28)
     assert not any("  shard " in line for line in lines("log", directory))
     assert json.loads(run("get", directory, "a", "--json")[1])["shard"] is None
-    needy = [("log", "--shard", 1), ("history", "a"), ("scan", "--through-log"), ("replay", "--to-index", 9)]
+    needy = [("log", "--shard", 1), ("history", "a"), ("scan",), ("replay", "--to-index", 9)]
     for verb, *rest in needy:
         code, _, err = run(verb, directory, *rest)
         assert code == 3 and "give --shards" in err

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import _NamedTextIOWrapper
 
 from shardkv.config import shard_of
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
@@ -18,6 +20,7 @@ from shardkv.raftlog.storage import LOG_TABLES, read_applied
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.records import u64
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.disk import stored_state
 from shardkv.tools.inspect.disk.peer_directory import open_peer
@@ -29,7 +32,7 @@ from tests.tools.inspect.peer_builder import CLUSTER, NOON_MS, PeerBuilder, comm
 from tests.tools.inspect.small_peer import damage_record
 
 APPLIED, COMMIT = 20, 28
-MOMENTS = [(APPLIED, ()), (COMMIT, ("--through-log",))]
+MOMENTS = [(APPLIED, ("--snapshot",)), (COMMIT, ())]
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +61,7 @@ def in_hex(rows: dict[bytes, tuple[int, bytes]]) -> list[tuple[str, int, str]]:
 @pytest.mark.parametrize(("index", "how"), MOMENTS)
 def test_the_rows_are_those_of_the_model(past: ModelledLog, peer: Path, index: int, how: tuple[str, ...]) -> None:
     head, *rows, end = asked("scan", peer, "--hex", *how)
-    assert (head["at"], head["through_log"], head["stored"]) == ([2, index], bool(how), [2, APPLIED])
+    assert (head["at"], head["through_log"], head["stored"]) == ([2, index], not how, [2, APPLIED])
     assert [(row["key"], row["version"], row["value"]) for row in rows] == in_hex(past.rows[index])
     assert all(row["shard"] == shard_of(bytes.fromhex(row["key"]), SHARDS) for row in rows)
     assert end == {"shown": len(rows), "next": None}
@@ -75,7 +78,7 @@ def test_a_key_is_that_of_the_model(past: ModelledLog, peer: Path, index: int, h
 
 def test_scan_keeps_to_its_bounds_and_says_where_to_go_on(past: ModelledLog, peer: Path) -> None:
     def keys(*options: object) -> list[str]:
-        return [row["key"] for row in asked("scan", peer, *options)[1:-1]]
+        return [row["key"] for row in asked("scan", peer, "--snapshot", *options)[1:-1]]
 
     there = past.rows[APPLIED]
     assert keys("--prefix", "b/") == sorted(key.decode() for key in there if key.startswith(b"b/"))
@@ -85,14 +88,47 @@ def test_scan_keeps_to_its_bounds_and_says_where_to_go_on(past: ModelledLog, pee
     found: list[str] = []
     start = ""
     while start is not None:
-        *rows, end = asked("scan", peer, "--hex", "--limit", 2, "--start", start)[1:]
+        *rows, end = asked("scan", peer, "--snapshot", "--hex", "--limit", 2, "--start", start)[1:]
         found += [row["key"] for row in rows]
         start = end["next"]
     assert found == [key.hex() for key in sorted(there)]
 
 
+@pytest.mark.parametrize(
+    ("words", "is_terminal", "shown"),
+    [
+        ("scan --json", True, 101),
+        ("scan --sizes --json", True, 101),
+        ("sessions --json", True, 101),
+        ("replay --to-index commit --scan --json", True, 101),
+        ("scan", False, 101),
+        ("scan", True, 100),
+        ("scan --json --limit 7", False, 7),
+    ],
+)
+def test_only_text_on_a_terminal_has_a_default_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str, is_terminal: bool, shown: int
+) -> None:
+    puts = [Operation(n + 1, 1, 0, 0, encode_command(Put(b"%d/row" % n, b""))) for n in range(101)]
+    entry = Entry(LogId(2, 2), EntryKind.COMMAND, encode_operations(puts), NOON_MS)
+    directory = PeerBuilder(0, [entry], commit=2, gid=0).write(tmp_path)
+    monkeypatch.setattr(_NamedTextIOWrapper, "isatty", lambda stream: is_terminal and stream.name == "<stdout>")
+    verb, *options = words.split()
+    code, out, _ = run(verb, directory, *options)
+    assert (code, len(re.findall(r'/row|"prefix"|"client"', out))) == (0, shown)
+
+
+def test_a_log_that_cannot_be_applied_leaves_the_snapshot_and_exit_code_3(past: ModelledLog, tmp_path: Path) -> None:
+    directory = past.write(tmp_path, APPLIED, COMMIT)
+    damage_record(directory, "log", "entries", u64(APPLIED + 2))
+    for verb, *rest in (["get", "a"], ["scan"], ["sessions"]):
+        code, out, err = run(verb, directory, *rest, "--json")
+        assert (code, out) == (3, run(verb, directory, *rest, "--json", "--snapshot")[1])
+        assert "this is only the snapshot" in err
+
+
 def test_people_see_text_and_else_hex(past: ModelledLog, peer: Path) -> None:
-    code, out, _ = run("scan", peer)
+    code, out, _ = run("scan", peer, "--snapshot")
     lines = out.splitlines()
     assert (code, lines[0], lines[-1]) == (0, f"at index {APPLIED}, term 2", f"{len(past.rows[APPLIED])} rows")
     shown = {b"c\xff\x00": "0x63ff00", "d\u00e9".encode(): "d\u00e9"}
@@ -102,7 +138,7 @@ def test_people_see_text_and_else_hex(past: ModelledLog, peer: Path) -> None:
         assert any(
             line.startswith(f"{shown.get(key) or key.decode()}  shard {shard}, version {version}, ") for line in lines
         )
-    code, out, _ = run("get", peer, "d\u00e9", "--through-log")
+    code, out, _ = run("get", peer, "d\u00e9")
     assert code == 0
     assert out.startswith(
         f"at index {COMMIT}, term 2: the stored state of index {APPLIED}, and the log up to its commit\n"
@@ -113,7 +149,7 @@ def test_a_shard_that_was_given_away_is_shown_as_such(past: ModelledLog, tmp_pat
     shard = shard_of(b"a", SHARDS)
     frozen = freeze(past, shard)
     directory = frozen.write(tmp_path, APPLIED, frozen.last)
-    (row,) = asked("get", directory, "a", "--through-log")
+    (row,) = asked("get", directory, "a")
     assert (row["state"], row["num"], row["gid"]) == ("frozen", 2, 7)
     assert row["version"] == frozen.rows[-1].get(b"a", (0, b""))[0]
     *_, told, end = asked("history", directory, "a")
@@ -227,9 +263,9 @@ def test_where_the_beginning_is_compacted_only_what_is_remembered_is_told(past: 
 # --- what it must not do ---------------------------------------------------------------------------------------------
 
 VERBS: list[tuple[str, ...]] = [
-    ("get", "DIR", "a", "--through-log"),
-    ("scan", "DIR", "--through-log"),
-    ("sessions", "DIR", "--through-log"),
+    ("get", "DIR", "a"),
+    ("scan", "DIR"),
+    ("sessions", "DIR"),
     ("history", "DIR", "a"),
     ("replay", "DIR", "--to-index", "applied"),
 ]
@@ -295,4 +331,7 @@ def test_a_kvsrv_has_no_log(tmp_path: Path) -> None:
     assert (row["at"], row["version"], row["value"]) == (None, 1, "value")
     for verb in VERBS:
         code, out, err = run(*on(verb, directory))
-        assert (code, out, len(err.splitlines())) == (3, "", 1) and "a kvsrv, which has no log" in err
+        if verb[0] in ("get", "scan", "sessions"):  # its state has all that it has committed
+            assert (code, err) == (0, "")
+        else:
+            assert (code, out, len(err.splitlines())) == (3, "", 1) and "a kvsrv, which has no log" in err

@@ -156,7 +156,7 @@ def test_the_other_peers_decide_what_is_committed(tmp_path: Path) -> None:
     other = PeerBuilder(1, entries, 2, gid=0).write(tmp_path)
     rows, end = told(directory, "k")
     assert (rows[0]["fate"], rows[0]["committed"], end["now"]["value"]) == ("yes", True, "acknowledged")
-    assert run("get", directory, "k", "--through-log")[1].endswith("acknowledged\n")
+    assert run("get", directory, "k")[1].endswith("acknowledged\n")
     assert run("replay", directory, "--to-index", "commit")[1].startswith("at index 3,")
     assert "do not show" not in run("log", directory)[1] and "up to 3 are committed" in run("info", directory)[1]
     shutil.rmtree(other)

@@ -147,7 +147,7 @@ def test_a_snapshot_whose_installation_is_unfinished_is_the_state(past: Modelled
     log.close()
     code, (row,), _ = replay(directory, "--to-index", "applied")
     assert (code, row["at"], row["compared"]) == (0, [2, past.last], "hash")
-    assert run("get", directory, "a", "--through-log")[1].startswith(f"at index {past.last}, ")
+    assert run("get", directory, "a")[1].startswith(f"at index {past.last}, ")
     assert replay(directory, "--to-index", 9)[1][0]["state_hash"] == dict(past.hashes())[9]
     assert replay(directory, "--to-index", past.last - 1)[0] == 3
     assert run("history", directory, "a")[0] == 0
