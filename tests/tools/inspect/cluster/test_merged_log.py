@@ -57,6 +57,16 @@ def test_each_entry_is_there_once_and_in_the_order_of_its_log(cluster: Path) -> 
     assert [row["fate"] for row in found[-2:]] == ["unknown", "yes"]
 
 
+@pytest.mark.parametrize("options", [(), ("--last", 9)])
+def test_a_peer_has_the_entries_in_its_snapshot(tmp_path: Path, options: tuple[object, ...]) -> None:
+    log = [noop(2, 2, 0), put(3, 10, b"a"), put(4, 20, b"b")]
+    PeerBuilder(0, log, 4).write(tmp_path)
+    PeerBuilder(1, log[:2], 3, compact=LogId(2, 3)).write(tmp_path)
+    PeerBuilder(2, log, 4).write(tmp_path)
+    found = {row["index"]: "".join(name[-1] for name in row["peers"]) for row in rows("log", tmp_path, *options)}
+    assert found == {1: "012", 2: "012", 3: "012", 4: "02"}
+
+
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [
