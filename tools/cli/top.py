@@ -252,7 +252,8 @@ def render_frame(found: Frame) -> Group:
 def _group_line(group: dict[str, Any], refused: int) -> Text:
     from rich.text import Text
 
-    what = "controllers" if group["gid"] == 0 else f"group {group['gid']}"
+    # Controllers have one shard. A user's own state machine is in group 0 too, and has none.
+    what = "controllers" if group["gid"] == 0 and (group["shards"] or not group["leader"]) else f"group {group['gid']}"
     line = Text(f"{what:<12} {group['up']}/{group['peers']} up, ")
     if refused and not group["leader"]:
         return line.append(f"{refused} refused: not checked", "bold red")

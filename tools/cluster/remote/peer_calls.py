@@ -87,6 +87,12 @@ def with_absent_shards(shards: Sequence[list[Any]]) -> list[list[Any]]:
     ]
 
 
+def runs_custom_machine(rows: Iterable[PeerRow]) -> bool:
+    """Return whether these peers run a user's own state machine. They are in group 0 like controllers, but those
+    report a shard."""
+    return any(row["gid"] == 0 and row.get("shards") == [] for row in running_peer_rows(rows))
+
+
 def display_state(row: Mapping[str, Any]) -> str:
     """Return the word that shows a peer's `state` to people, which is "refused" for a silent peer with a refused
     handshake. Programs read `denied` instead."""

@@ -14,13 +14,19 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from shardkv.ctrler.api import ControllerClient
-from shardkv.errors import Unavailable
+from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import GroupMembers, find_members
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.manifest import Manifest
 from shardkv.tools.cluster.remote.known_peers import KnownPeers
-from shardkv.tools.cluster.remote.peer_calls import PeerRow, open_rpc_client, peer_statuses, request_peer_shutdown
+from shardkv.tools.cluster.remote.peer_calls import (
+    PeerRow,
+    open_rpc_client,
+    peer_statuses,
+    request_peer_shutdown,
+    runs_custom_machine,
+)
 from shardkv.tools.cluster.remote.search import PeerSearch
 
 CONTROLLERS_TIMEOUT_S = 5.0
@@ -76,7 +82,13 @@ class RunningCluster:
         """Like `peers`, but only for the controllers and the groups of the configuration, plus the seeds' groups if
         `with_seeds` is set. Raises `Unavailable` rather than leave out a group, for example if the controllers do not
         answer."""
-        gids = {0, *(await self.controllers.routing(deadline_s=CONTROLLERS_TIMEOUT_S)).addresses}
+        try:
+            gids = {0, *(await self.controllers.routing(deadline_s=CONTROLLERS_TIMEOUT_S)).addresses}
+        except Refused:
+            # A group with a user's own state machine has no configuration, and is all there is.
+            if with_seeds and runs_custom_machine(rows := await self.peers()):
+                return rows
+            raise
         rows = await self.peers()
         gids |= {row["gid"] for row in rows if with_seeds and row["address"] in self.known.seeds}
         if missing := gids - {row["gid"] for row in rows}:

@@ -27,6 +27,7 @@ from shardkv.tools.cluster.remote.peer_calls import (
     peer_row,
     peer_statuses,
     running_peer_rows,
+    runs_custom_machine,
 )
 
 ROUTING_TIMEOUT_S = 2.0
@@ -141,6 +142,8 @@ class PeerSearch:
 
     async def _ask_controllers(self) -> None:
         group = judge_group(0, self.rows(0))
+        if runs_custom_machine(group.rows):  # it has the controllers' number, but no configuration
+            return
         addresses = [*dict.fromkeys(row["address"] for row in (group.leader, *running_peer_rows(group.rows)) if row)]
         if group.leader is not None or (addresses and not self._quick and not group.is_down):
             with suppress(Unavailable):

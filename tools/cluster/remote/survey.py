@@ -26,7 +26,12 @@ from shardkv.places import peer_name
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.remote.health import GroupHealth, Health, MissingConnection, judge_group, unserved_shards
 from shardkv.tools.cluster.remote.old_level import old_level_steps
-from shardkv.tools.cluster.remote.peer_calls import STATUS_TIMEOUT_S, display_state, running_peer_rows
+from shardkv.tools.cluster.remote.peer_calls import (
+    STATUS_TIMEOUT_S,
+    display_state,
+    running_peer_rows,
+    runs_custom_machine,
+)
 from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.cluster.remote.search import ROUTING_TIMEOUT_S, ControllerView, fetch_controller_view
 from shardkv.tools.cluster.remote.unfinished import (
@@ -206,6 +211,8 @@ async def _poll_once(cluster: RunningCluster, situation: ClusterSituation, goals
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
     health = replace(health, unresolved=found.unresolved, errors=situation.errors)
+    if runs_custom_machine(health.rows):  # only its test starts and repairs such a group
+        return health
     if level_steps := old_level_steps(health, situation.folder):
         situation = replace(situation, nameless=())  # a group gets its identity only after it has risen
     steps = pending_operator_steps(_with_health_states(situation, health, retired, found.old))
