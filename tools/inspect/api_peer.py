@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import json
-import logging
 import operator
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
+from typing import Any
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY, NEXT_CHANGE_KEY, unpack_change, unpack_config
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.inspect.cluster.reader_client import ask, read_log_text_blocks
+from shardkv.tools.inspect.cluster.reader_client import ALL_ROWS, ask, read_log_text_blocks
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, read_peer_summary
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.messages.peer_starts import Start
@@ -43,7 +42,8 @@ class Operation:
     """An operation in the log. That does not mean that it took effect: a conditional put may have been refused."""
 
     command: str
-    """Its name, such as ``"put"``, ``"delete"``, ``"transact"`` or ``"freeze"``. Later releases may add names."""
+    """Its name, such as ``"put"``, ``"delete"``, ``"transact"`` or ``"freeze"``. Every command of your own state machine
+    is ``"custom"``. Later releases may add names."""
     keys: tuple[bytes, ...]
     """The keys that it names, each once."""
     value: bytes | None
@@ -58,6 +58,16 @@ class Operation:
     in a cluster without tokens. None in entries below level 3."""
     text: str
     """The operation in words, for people. A later release may use other words."""
+    data: bytes | None = None
+    """The bytes of a ``"custom"`` command, as your client sent them, or of an ``"undecodable"`` one."""
+    record: str | None = None
+    """In a controller's log, the kind of record that it writes. ``"next"`` posts a change, and is written again as the
+    change goes on or is cancelled. ``"current"`` puts its configuration into force. The others are ``"config"``,
+    ``"request"``, ``"given-up"``, ``"cleaned"``, ``"addresses"``, ``"tokens"``, ``"repairs"`` and ``"restoring"``. Later
+    releases may add kinds."""
+    num: int | None = None
+    """The number of the change that its `record` is about, or that it moves a shard for. None if there is no such
+    change."""
 
 
 @dataclass(frozen=True)
@@ -79,6 +89,19 @@ class Entry:
     """The operations of a command entry, in order. Empty for other kinds."""
     text: str
     """The entry in words, one line for each operation."""
+
+
+class Entries(Iterator[Entry]):
+    """An iterator over the entries of a log, which reads them as they are needed."""
+
+    limits: tuple[str, ...]
+    """Which of the entries that were asked for the peer no longer has, and why. Empty if it has them all."""
+
+    def __init__(self, entries: Iterator[Entry], limits: Iterable[str]) -> None:
+        self._entries, self.limits = entries, tuple(limits)
+
+    def __next__(self) -> Entry:
+        return next(self._entries)
 
 
 @dataclass(frozen=True)
@@ -121,25 +144,18 @@ class Peer:
     term. A peer with a new or repaired disk stores its own name when it has caught up, so that it cannot vote twice in
     that term."""
 
-    def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
-        """Yield the entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or
+    def entries(self, first: int = 0, last: int | None = None) -> Entries:
+        """Iterate over the entries from `first` to `last`, in order: by default those of the log, and with a `first` of 1 or
         more also the compacted ones in the peer's recent past.
 
-        If some of those are gone, the logger ``shardkv`` warns. If some are damaged, it yields all others and then
+        If some of those are gone, the result's `limits` say so. If some are damaged, it yields all others and then
         raises `DiskError`.
         """
         first, last = operator.index(first), None if last is None else operator.index(last)
         with as_disk_errors():
             peer = PeerWithSiblings(self.directory)
             known, gaps = peer.log_range_options(first) if first > 0 else ({}, [])
-            known |= peer.query_options(None)
-            for gap in gaps:
-                logging.getLogger("shardkv").warning("shardkv: %s: %s", self.directory, gap)
-            for block in read_log_text_blocks(
-                self.directory, "jsonl", first=first, last=last, in_hex=True, exact=True, **known
-            ):
-                for line in block["text"].splitlines():
-                    yield _parse_entry(json.loads(line), peer)
+            return Entries(_read_entries(peer, first=first, last=last, **known, **peer.query_options(None)), gaps)
 
     def starts(self) -> tuple[Start, ...]:
         """Return what each start has recovered, oldest first, as far back as the peer's last 4,096 events.
@@ -164,9 +180,8 @@ class Peer:
             has_log = head.store != "kvsrv"
             is_controller = is_controller_disk(head)
             options = PeerWithSiblings(self.directory).query_options(None, through_log=has_log)
-            # A controller is read whole: the records of its configurations are needed whatever the prefix. The limit
-            # means all rows. The reader takes one more to see if any is left, and `islice` allows `sys.maxsize`.
-            options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
+            # A controller is read whole: the records of its configurations are needed whatever the prefix.
+            options |= {"prefix": "" if is_controller else prefix.hex(), "limit": ALL_ROWS, "in_hex": True}
             if index is None:
                 # This needs only the stored state and the committed entries after it, so it also works without a log.
                 heading, *rows, end = ask("scan", self.directory, through_log=has_log, **options)
@@ -186,9 +201,16 @@ class Peer:
 
 
 def is_controller_disk(head: PeerSummary) -> bool:
-    """Return whether the peer is a controller. An embedded store is in group 0 too, but belongs to no cluster."""
+    """Return whether the peer is a controller. An embedded store and a user's state machine are in group 0 too."""
     # The id of a folder's cluster is all zeros.
-    return bool(head.gid == 0 and head.cluster.strip("0"))
+    return bool(head.gid == 0 and head.cluster.strip("0") and not head.has_custom_machine)
+
+
+def _read_entries(peer: PeerWithSiblings, **options: Any) -> Iterator[Entry]:
+    with as_disk_errors():
+        for block in read_log_text_blocks(peer.place, "jsonl", in_hex=True, exact=True, **options):
+            for line in block["text"].splitlines():
+                yield _parse_entry(json.loads(line), peer)
 
 
 def _parse_entry(row: Row, peer: PeerWithSiblings) -> Entry:
@@ -201,7 +223,9 @@ def _parse_entry(row: Row, peer: PeerWithSiblings) -> Entry:
 def _parse_operation(row: Row) -> Operation:
     keys = tuple(dict.fromkeys(_keys_in_txn_parts([row])))
     value = bytes.fromhex(row["value"]) if row["command"] == "put" else None
-    return Operation(row["command"], keys, value, row.get("client"), row.get("seq"), row.get("token"), row["text"])
+    data = bytes.fromhex(row["data"]) if "data" in row else None
+    optional = {name: row.get(name) for name in ("client", "seq", "token", "record", "num")}
+    return Operation(row["command"], keys, value, text=row["text"], data=data, **optional)
 
 
 def _keys_in_txn_parts(parts: Iterable[Row]) -> Iterator[bytes]:

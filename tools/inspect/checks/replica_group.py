@@ -45,6 +45,16 @@ class ReplicaGroup:
         """The text "group N", used as the `place` of findings about the whole group."""
         return f"group {self.gid}"
 
+    @property
+    def has_custom_machine(self) -> bool:
+        """Whether the group runs a user's own state machine."""
+        return any(log.facts.own_machine for log in self.logs)
+
+    @property
+    def is_controllers(self) -> bool:
+        """Whether these are the controllers. A group with a user's own state machine may have the number 0 too."""
+        return self.gid == 0 and not self.has_custom_machine
+
     @cached_property
     def logs(self) -> list[PeerLog]:
         """The logs as of the first reading, which prove what has happened. Running peers are read twice: see

@@ -21,13 +21,15 @@ from shardkv.tools.inspect.disk.entry_text import EntryFormatter
 from shardkv.tools.inspect.disk.peer_directory import NothingToRead
 from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry, decode_noop_leader
 from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
-from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_text_or_hex
+from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_text_or_hex, quote_bytes
 from shardkv.wire.protocol import Command, KeyCommand, Put, Transact, decode_command, keys_of
 
 ENTRY_KIND_NAMES = {kind: kind.name.lower() for kind in EntryKind}
 TOKEN_ID_BYTES = 8
 """The length of a token's id. The words for other authors, such as "admin", are all shorter."""
 COMMAND_NAMES = {kind: kind.__name__.lower() for kind in get_args(Command)}
+CUSTOM_COMMAND_NAME = "custom"
+"""The name of every command of a user's own state machine."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +41,8 @@ class DisplayStyle:
       text.
     * `salt` (hex) replaces each key and value with a salted hash and its length. With `keep_keys`, the text keeps its
       keys.
-    * `machine` is MODULE:CLASS of a user's state machine that describes the commands, or None for the built-in one.
+    * `machine` is None for the built-in state machine. For a user's, it is the MODULE:CLASS that describes the commands,
+      or "" to show their bytes.
     * `brief` leaves out tokens and the commands' fields, which a table does not show.
     * `shards` is the number of shards. Without it, the shard of a key is not shown.
     * `controller` says that the values are the controllers' configuration records.
@@ -57,6 +60,11 @@ class DisplayStyle:
     controller: bool = False
     author: Callable[[bytes | None], str] | None = None
     members: Callable[[Entry], str] | None = None
+
+    @property
+    def has_shards(self) -> bool:
+        """Whether the commands are for shards. Those of the controllers and of a user's state machine are not."""
+        return not self.controller and self.machine is None
 
     def make_formatter(self) -> EntryFormatter:
         """Create a new formatter for this style."""
@@ -82,9 +90,11 @@ class DecodedOperation(NamedTuple):
 
 
 @lru_cache(maxsize=1)  # an entry is filtered, replayed and described in turn
-def decode_entry_operations(entry: Entry) -> Sequence[DecodedOperation]:
-    """Decode the operations of a command entry. Raises `CodecError`."""
-    return [decoded_operation(operation) for operation in decode_operations(entry.data)]
+def decode_entry_operations(entry: Entry, machine: str | None = None) -> Sequence[DecodedOperation]:
+    """Decode the operations of a command entry. The commands of a user's `machine` (see `DisplayStyle`) stay undecoded,
+    even if they look like ours. Raises `CodecError`."""
+    operations = decode_operations(entry.data)
+    return [decoded_operation(one) if machine is None else DecodedOperation(one, None) for one in operations]
 
 
 def decoded_operation(operation: Operation) -> DecodedOperation:
@@ -110,7 +120,7 @@ def hide_token_verifiers(entry: Entry, style: DisplayStyle) -> Entry:
         return entry
     data = entry.data
     with suppress(CodecError):
-        for _, command, _ in decode_entry_operations(entry):
+        for _, command, _ in decode_entry_operations(entry, style.machine):
             if isinstance(command, Put):
                 data = data.replace(command.value, mask_token_verifiers(command.value))
     return entry._replace(data=data)
@@ -138,7 +148,7 @@ def describe_entry(entry: Entry, style: DisplayStyle, formatter: EntryFormatter)
         match entry.kind:
             case EntryKind.COMMAND:
                 row["operations"] = [
-                    describe_operation(one, style, formatter) for one in decode_entry_operations(entry)
+                    describe_operation(one, style, formatter) for one in decode_entry_operations(entry, style.machine)
                 ]
                 if row["operations"]:
                     return row
@@ -172,10 +182,8 @@ def describe_operation(one: DecodedOperation, style: DisplayStyle, formatter: En
         )
     if style.author is not None:
         row["by"] = style.author(operation.token)
-    # Only a user's state machine can decode its own commands.
     if style.machine is not None:
-        description = to_json_value(_load_custom_describer(style.machine)(operation.command), style)
-        return {**row, "command": description, "text": escape_unprintable(str(description))}
+        return row | _describe_custom_command(operation.command, style)
     if command is None:
         # The reason may quote the command, so a redacted listing omits it.
         row |= {"command": "undecodable", "why": "" if style.salt is not None else why}
@@ -190,8 +198,31 @@ def describe_operation(one: DecodedOperation, style: DisplayStyle, formatter: En
         row["shard"] = shard_of(command.key, style.shards)
     if not style.brief:
         _add_command_fields(row, command, style)
+        # The kind of a record gives away its key, which a redacted listing hides.
+        if style.controller and isinstance(command, Put) and style.salt is None:
+            row |= _record_fields(command)
     row["text"] = formatter.command(command)
     return row
+
+
+def _describe_custom_command(data: bytes, style: DisplayStyle) -> Row:
+    """Return {command, data, text} for a command of a user's state machine, which only that machine can decode."""
+    row = {"command": CUSTOM_COMMAND_NAME, "data": to_json_value(data, style)}
+    if style.machine:
+        description = to_json_value(_load_custom_describer(style.machine)(data), style)
+        return row | {"command": description, "text": escape_unprintable(str(description))}
+    is_plain = style.salt is None and (style.exact or not style.in_hex)
+    return row | {"text": f"{CUSTOM_COMMAND_NAME} command: {quote_bytes(data) if is_plain else row['data']}"}
+
+
+def _record_fields(put: Put) -> Row:
+    """Return {record, num}: the kind of the controllers' record that `put` writes, and the number of its change."""
+    from shardkv.ctrler.record_table import decode_record  # which loads Trio
+
+    with suppress(CodecError):
+        if record := decode_record(put.key, put.value):
+            return {"record": record.kind, "num": record.num}
+    return {"record": None, "num": None}
 
 
 def _add_command_fields(row: Row, command: Command, style: DisplayStyle) -> None:

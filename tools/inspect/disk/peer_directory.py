@@ -19,7 +19,7 @@ import struct
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -28,7 +28,7 @@ from shardkv.machine.group_machine import GroupMachine, stored_shard_count
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.put_back import find_disk
-from shardkv.places import peer_directories, peer_directory_to_suggest, peer_name
+from shardkv.places import parse_peer_name, peer_directories, peer_directory_to_suggest, peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_live_slot, state_tables
 from shardkv.store.data_file import (
@@ -230,6 +230,12 @@ class OpenPeer:
         """Whether state/ is that of a user's state machine. Its engine is open, but there is no `view`."""
         return self.without_state == CUSTOM_STATE_MACHINE_NOTE
 
+    @cached_property
+    def has_custom_commands(self) -> bool:
+        """Whether the commands in log/ are those of a user's state machine. Only state/ shows that, so if it cannot be
+        used, the peers beside this one decide."""
+        return self.has_custom_machine or (bool(self.without_state) and is_custom_group(self.directory, self.stamp.gid))
+
     def warning(self) -> dict[str, str]:
         """Return the extra key to add to an answer (see `verbs`): {"cut_off": text} if a file is truncated, or else
         {"warning": text} if log/ cannot be used, or else {}."""
@@ -252,9 +258,9 @@ class OpenPeer:
 
     @property
     def is_controller(self) -> bool:
-        """Whether the peer is a controller: it is in group 0, and is not an embedded store of `shardkv.open`, which
-        belongs to no cluster."""
-        return self.stamp.gid == 0 and self.stamp.cluster != bytes(len(self.stamp.cluster))
+        """Whether the peer is a controller: it is in group 0, and neither runs a user's state machine nor is an
+        embedded store of `shardkv.open`, which belongs to no cluster."""
+        return self.stamp.gid == 0 and any(self.stamp.cluster) and not self.has_custom_commands
 
     @property
     def name(self) -> str:
@@ -270,7 +276,7 @@ class OpenPeer:
         the state says another number.
         """
         if self.without_state:
-            raise StoreError(self.without_state)
+            raise (NothingToRead if self.has_custom_machine else StoreError)(self.without_state)
         with ExitStack() as stack:
             log, meta = self.begin_reads(stack)
             machine = _state_machine_for(self.stamps["state"])
@@ -327,6 +333,14 @@ def _custom_machine_tables(path: Path) -> tuple[str, ...]:
     is_whole = bool(tables) and names == set(state_tables(sorted(tables)))
     # Both of our machines have the tables of `KvMachine`. A group's only adds some.
     return tuple(sorted(names)) if is_whole and not tables.issuperset(KvMachine().tables) else ()
+
+
+def is_custom_group(directory: Path, gid: int) -> bool:
+    """Return whether the peer in `directory`, or another one of group `gid` beside it, has the state/ of a user's state
+    machine."""
+    beside = {path: parse_peer_name(path.name) for path in peer_directories(directory.absolute().parent)}
+    group = [directory, *(path for path, name in beside.items() if name and name[0] == gid)]
+    return any(_custom_machine_tables(path / "state") for path in group)
 
 
 def stamp_mismatch(stamps: Mapping[str, Stamp]) -> str:

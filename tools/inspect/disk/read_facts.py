@@ -133,13 +133,13 @@ def peer_facts(peer: OpenPeer, view: PeerView, unapplied: UnappliedMembershipsAn
 def custom_machine_facts(
     peer: OpenPeer, log: ReadTxn, meta: ReadTxn, unapplied: UnappliedMembershipsAndMoves | None
 ) -> Row:
-    """Return the facts of a peer with a user's state machine: those of its log, and the last position that its state
-    has applied."""
-    applied, members, _ = read_applied(meta)
+    """Return the facts of a peer with a user's state machine: those of its log, the last position that its state has
+    applied, and the hash that the machine has stored for that state."""
+    applied, members, state_hash = read_applied(meta)
     return (
         _owner_and_run_status(peer)
         | _log_facts(peer, log, (applied, members), unapplied)
-        | {"applied": applied, "own_machine": True}
+        | {"applied": applied, "state_hash": state_hash.hex(), "own_machine": True}
     )
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.json_lines import from_json
+from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import Row
 
 
@@ -55,6 +56,11 @@ class PeerSummary:
     def durable_commit(self) -> int:
         """The last index that the peer has stored as committed."""
         return max(self.commit, self.applied.index)
+
+    @property
+    def has_custom_machine(self) -> bool:
+        """Whether the peer runs a user's own state machine."""
+        return self.without_state == CUSTOM_STATE_MACHINE_NOTE
 
     @property
     def is_installing_snapshot(self) -> bool:

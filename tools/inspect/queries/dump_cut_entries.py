@@ -15,7 +15,7 @@ from shardkv.raftlog.types import Entry
 from shardkv.store.engine import DamagedFile
 from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.disk.entry_json import ENTRY_KIND_NAMES, DisplayStyle
-from shardkv.tools.inspect.disk.shard_count import ShardsUnknown
+from shardkv.tools.inspect.disk.peer_directory import is_custom_group
 from shardkv.tools.inspect.disk.token_names import author_display_name
 from shardkv.tools.inspect.queries.dump_log import BlockFormatter, EntryFilter
 from shardkv.tools.inspect.text.formatting import Row
@@ -30,10 +30,10 @@ def dump_cut_entries(file: Path, form: str, **options: Any) -> Iterator[Row]:
     wanted = EntryFilter(**{one.name: options.pop(one.name) for one in fields(EntryFilter) if one.name in options})
     # As in a peer's log, authors are shown only if one is asked for. The names of tokens are beside this file.
     author = None if wanted.by is None else partial(author_display_name, directory=file.parent)
-    style = DisplayStyle(**options, controller=saved.gid == 0, author=author, brief=form == "table")
-    # A key's shard depends on the number of shards. The keys of the controllers (group 0) are in no shard.
-    if wanted.shard is not None and style.shards is None and not style.controller:
-        raise ShardsUnknown
+    machine = options.pop("machine", None) or ("" if is_custom_group(file.absolute().parent, saved.gid) else None)
+    controller = saved.gid == 0 and machine is None
+    style = DisplayStyle(**options, machine=machine, controller=controller, author=author, brief=form == "table")
+    wanted.require_shard_count(style)
 
     writer = BlockFormatter(peer_name(saved.gid, saved.peer), wanted, style, form, is_cut=True)
     for entry in _filter_entries(saved.entries, wanted, style):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from shardkv.tools.inspect.disk.entry_json import COMMAND_NAMES, DecodedOperation, DisplayStyle
+from shardkv.tools.inspect.disk.entry_json import COMMAND_NAMES, CUSTOM_COMMAND_NAME, DecodedOperation, DisplayStyle
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Command, ExpiryStep, GetStep, KeyCommand, Step, Transact
 
@@ -28,7 +28,7 @@ def operation_sizes(one: DecodedOperation, style: DisplayStyle, wants: Callable[
 
 def _command_kind(command: Command | None, style: DisplayStyle) -> str:
     if command is None:
-        return "undecodable"
+        return "undecodable" if style.machine is None else CUSTOM_COMMAND_NAME
     return "controller" if style.controller else COMMAND_NAMES[type(command)]
 
 

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from shardkv.places import parse_peer_name
 from shardkv.tools.common.failure_page import CLEANUP_BEGINS_TEXT, FailureMoment
-from shardkv.tools.common.page import group_heading
 from shardkv.tools.inspect.cluster.scenario_record import EXIT_BY_ERROR, ScenarioRecord
 from shardkv.tools.inspect.timeline.event import Event
 from shardkv.tools.inspect.timeline.scenario_events import is_teardown, peer_of_disk
 
 
-def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMoment:
+def failure_moment(record: ScenarioRecord, events: Sequence[Event], heading: Callable[[int], str]) -> FailureMoment:
     """Return the moment at which the test in `record` failed, and which peers were down then.
 
     That is the time of the failed check that caused the test's error, or else the time of the error itself. `events` is
-    the merged timeline.
+    the merged timeline, and `heading` names a group.
     """
     causes = sorted((check for check in record.checks if check.is_cause), key=lambda check: check.time_ms)
     of_peers = [(check, parts[0]) for check in causes if (parts := parse_peer_name(check.who))]
@@ -27,7 +26,7 @@ def failure_moment(record: ScenarioRecord, events: Sequence[Event]) -> FailureMo
     if of_peers:  # later failures of peers may only follow from the first
         check, gid = of_peers[0]
         what = f"{check.who} {check.text.partition(':')[0]}"
-        moment = replace(moment, time_ms=check.time_ms, what=what, groups=[group_heading(gid)], lanes=[check.who])
+        moment = replace(moment, time_ms=check.time_ms, what=what, groups=[heading(gid)], lanes=[check.who])
         # The error itself is then a traceback, or does not name the peer.
         if any(
             (known.peer, known.time_ms, known.how) == (check.who, check.time_ms, EXIT_BY_ERROR)

@@ -3,14 +3,14 @@ membership."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from math import inf
 from pathlib import Path
 
 from shardkv.shell import command
-from shardkv.tools.common.page import Axis, Card, group_heading
+from shardkv.tools.common.page import Axis, Card
 from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident
 from shardkv.tools.inspect.cluster.discovery import discover_peers
@@ -49,7 +49,8 @@ _NO_MAJORITY_STEP_DOWN_TEXT = "stepped down, because it was cut off or its follo
 class CardBuilder:
     """A builder of the cards beside the chart whose time axis is `axis`.
 
-    `fork_times` is as in `log_excerpt.Excerpt`. `paths` are the directories to put into suggested commands.
+    `fork_times` is as in `log_excerpt.Excerpt`. `paths` are the directories to put into suggested commands. `heading`
+    names a group as the chart does.
     """
 
     axis: Axis
@@ -57,6 +58,7 @@ class CardBuilder:
     configs: Sequence[Configuration]
     fork_times: Mapping[int, tuple[int, int]]
     paths: Sequence[Path]
+    heading: Callable[[int], str]
 
     def _chart_span(self, since_ms: int | None, until_ms: int | None) -> tuple[float, float]:
         """Convert a time range to two positions on the chart, in seconds from its start. An unknown time maps to the
@@ -95,7 +97,7 @@ class CardBuilder:
             self._chart_span(since_ms, until_ms) if since_ms else None,
             self._chart_span(one.earliest_ms, one.latest_ms) if is_bounded else None,
             label,
-            [group_heading(gid) for gid in one.groups],
+            [self.heading(gid) for gid in one.groups],
             one.peers,
             FORK_TAB_TITLE if self._fork_time_range(one) else "",
             [(word, text) for word, text in details if text],
@@ -169,7 +171,7 @@ class CardBuilder:
             title,
             when=_format_hh_mm_ss(event.sort_time()),
             during=self._chart_span(event.sort_time(), event.until_ms or event.likely_until_ms or event.sort_time()),
-            groups=[group_heading(event.gid)],
+            groups=[self.heading(event.gid)],
             lanes=[event.peer],
             details=[("Time, UTC", format_time(event.time_ms)), ("Event", event.text)],
         )

@@ -15,13 +15,14 @@ from pathlib import Path
 
 from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
-from shardkv.tools.common.page import HtmlBlock, group_heading
+from shardkv.tools.common.page import HtmlBlock
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.cluster.group_history import count_later_controller_renewals
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.configs import Configuration
 from shardkv.tools.inspect.messages.json_lines import MembersChanged
 from shardkv.tools.inspect.report.log_excerpt import Excerpt
+from shardkv.tools.inspect.report.timeline_page import group_headings
 from shardkv.tools.inspect.text.formatting import Row, escape_unprintable, format_ranges
 from shardkv.tools.inspect.timeline.merge_events import Event
 
@@ -60,7 +61,7 @@ def log_browser(
     rest = {
         "limits": [*map(escape_unprintable, dict.fromkeys(excerpt.limits)), KEY_FILTER_LIMIT_NOTE],
         "partial": partial if left_out > 0 else "",
-        "names": {gid: group_heading(gid) for gid in {0, *(trace.gid for trace in traces)}},
+        "names": {gid: group_headings(traces)(gid) for gid in {0, *(trace.gid for trace in traces)}},
         "disks": [_encode_disk(trace, traces) for trace in logs],
         "events": [*_encode_events(events), *_incident_markers(incidents)],
         # A configuration whose entry is not known to be committed may never have counted.

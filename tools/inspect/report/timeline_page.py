@@ -4,7 +4,7 @@ of all events."""
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby, pairwise
 from math import inf
@@ -177,13 +177,19 @@ def build_timeline_page(
     groups = group_histories(traces)
     for gid, its_forks in sorted((forks or {}).items()):
         blocks += (_fork_table(groups[gid], fork) for fork in its_forks)
-    blocks.append(_event_table(found, axis, record))
+    blocks.append(_event_table(found, axis, record, group_headings(traces)))
     if (crashes := crash_table(found)).rows:
         blocks.append(crashes)
     if configs:
         blocks.append(_draw_shard_owners(configs))
     blocks.append(_draw_logs(groups, forks or {}))
     return Page(_title(traces, begin, end), blocks, text)
+
+
+def group_headings(traces: Sequence[PeerTrace]) -> Callable[[int], str]:
+    """Return the function that names the groups of `traces` on a page. A user's own state machine may be in group 0,
+    which is otherwise that of the controllers."""
+    return "Group {}".format if any(trace.head.has_custom_machine for trace in traces) else group_heading
 
 
 def _fault_spans(record: ScenarioRecord, peer: str, axis: Axis) -> Iterator[Span]:
@@ -330,7 +336,7 @@ def _peer_lanes(
         events.setdefault(event.peer, []).append(event)
     configured = {(int(gid), name) for config in configs for gid, names in config.groups.items() for name in names}
     for gid in sorted({trace.gid for trace in traces} | {gid for gid, _ in configured}):
-        group = [trace for trace in traces if trace.gid == gid]
+        group, heading = [trace for trace in traces if trace.gid == gid], group_headings(traces)(gid)
         step_down_times = {
             event.term: event.time_ms for event in shown if event.gid == gid and event.cause == NO_MAJORITY_CAUSE
         }
@@ -343,18 +349,20 @@ def _peer_lanes(
             is_member = members.get(peer_name(gid, trace.head.peer), True)
             # The old disk of a removed peer already says so in its name.
             name = trace.name if is_member or trace.name.endswith(REMOVED_PEER_SUFFIX) else f"{trace.name} (removed)"
-            yield Lane(name, _disk_lane_spans(events[trace.name], step_down_times, begin, end), group_heading(gid))
-        yield from _unread_peer_lanes(gid, group, members, end)
+            yield Lane(name, _disk_lane_spans(events[trace.name], step_down_times, begin, end), heading)
+        yield from _unread_peer_lanes(heading, group, members, end)
 
 
-def _unread_peer_lanes(gid: int, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float) -> Iterator[Lane]:
+def _unread_peer_lanes(
+    heading: str, group: Sequence[PeerTrace], members: Mapping[str, bool], end: float
+) -> Iterator[Lane]:
     """Yield a lane for each current or former member of the group whose disk was not read."""
     # An old disk is named after its directory. A removed peer's old disk represents that peer, but a replaced disk does
     # not.
     with_disk = {trace.name for trace in group} | _removed_peer_names(group, members)
     for name in sorted(members.keys() - with_disk):
         kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
-        yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], group_heading(gid))
+        yield Lane(name, [Span(kind, 0.0, end, f"{text}: only the others tell of it", text)], heading)
 
 
 def _still_member_by_peer_name(group: Sequence[PeerTrace]) -> dict[str, bool]:
@@ -465,7 +473,7 @@ def _draw_logs(groups: Mapping[int, GroupHistory], forks: Mapping[int, Sequence[
         spans += _mark_forks(trace, forks.get(trace.gid, ()), most, groups[trace.gid].commitment())
         spans.append(Span("applied", 0, applied / most, f"has the effects of 1 to {applied} on disk"))
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
-        heading = f"{group_heading(trace.gid)}, {most:,} entries"
+        heading = f"{group_headings([*groups[trace.gid].traces.values()])(trace.gid)}, {most:,} entries"
         lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=most))
     return Lanes(
         "Logs on disk",
@@ -532,7 +540,9 @@ def _draw_shard_owners(configs: Sequence[Configuration]) -> Lanes:
     )
 
 
-def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | None) -> Grid:
+def _event_table(
+    events: Sequence[Event], axis: Axis, record: ScenarioRecord | None, heading: Callable[[int], str]
+) -> Grid:
     """Return the table of the events. Only for a failed test, it also has the test's steps with their source locations,
     and the test's error."""
     failure = record.failure if record else None
@@ -552,6 +562,6 @@ def _event_table(events: Sequence[Event], axis: Axis, record: ScenarioRecord | N
             *(time, event.peer, event.kind, str(event.term or ""), text),
             at=max((event.time_ms or event.order_ms) - axis.zero_ms, 0) / 1000,
             bad=event.kind in ("crash", "error", FAILED_CHECK_EVENT_KIND, TEST_FAILURE_EVENT_KIND),
-            group="" if event.gid == NO_GROUP else group_heading(event.gid),
+            group="" if event.gid == NO_GROUP else heading(event.gid),
         )
     return grid

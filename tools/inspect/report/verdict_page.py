@@ -36,7 +36,7 @@ from shardkv.tools.inspect.report.finding_blocks import finding_blocks, finding_
 from shardkv.tools.inspect.report.incident_cards import CardBuilder
 from shardkv.tools.inspect.report.log_browser import log_browser
 from shardkv.tools.inspect.report.log_excerpt import read_excerpt
-from shardkv.tools.inspect.report.timeline_page import build_timeline_page, time_axis
+from shardkv.tools.inspect.report.timeline_page import build_timeline_page, group_headings, time_axis
 from shardkv.tools.inspect.report.verdict_text import (
     PEER_TABLE_COLUMNS,
     SEVERITY_LABELS,
@@ -114,7 +114,13 @@ class VerdictWithMassWrites:
         whole = self._timeline(events, record, redact, hide) if self._traces else Page("What happened", [])
         whole = self._with_verdict(whole)
         if record and record.failure:
-            whole = page_with_failure(whole, record.failure, record.run, record.steps, failure_moment(record, events))
+            whole = page_with_failure(
+                whole,
+                record.failure,
+                record.run,
+                record.steps,
+                failure_moment(record, events, group_headings(self._traces)),
+            )
             self.effects = join_calls_with_logs(record.client_calls.calls, self._groups, self._disks, hide)
             return page_with_calls(whole, record, self.effects)
         return whole
@@ -171,7 +177,7 @@ class VerdictWithMassWrites:
         browser = log_browser(excerpt, every, configs, found, incidents, self._paths)
         axis = time_axis(found, every, record)
         steps = step_cards(record.steps, axis) if record and not record.failure else {}
-        cards = CardBuilder(axis, found, configs, excerpt.fork_times, self._paths)
+        cards = CardBuilder(axis, found, configs, excerpt.fork_times, self._paths, group_headings(every))
         return replace(
             build_timeline_page(traces, found, configs, browser, old, excerpt.forks, self._activity, record),
             headline=_incident_headline(incidents, is_complete=not self.limits),

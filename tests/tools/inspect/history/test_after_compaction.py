@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
@@ -89,7 +88,7 @@ QUESTIONS = {  # the words, the keys to compare, and the words for a gap if it c
     "get": ("get {} order --at {1}", "key value", "the earliest time"),
     "scan": ("scan {} --at {1}", "key value", "the earliest time"),
     "replay": ("replay {}/server-1-1 --to-index 5", "at state_hash", "cannot be reached"),
-    "sessions": ("sessions {}/server-1-1 --through-log", "client replies", None),
+    "sessions": ("sessions {}/server-1-1", "client replies", None),
     "info": ("info {}", "name last config_committed", None),
     "diff": ("diff {} --group 1", "lasts findings first_difference", "are compacted"),
     "undo": ("undo {0} {2}", "key outcome saved", "no longer keeps"),
@@ -118,7 +117,7 @@ def test_a_copy_has_the_same_history_or_names_the_gap(played, way: str, tmp_path
         for line in COPIES[way].split(";"):
             code, _, said = run(*(word.format(played[0] / name / new.name, new) for word in line.split()))
             assert code == 0, said
-        assert run("get", new, "last", "--through-log")[1].endswith("paid\n")
+        assert run("get", new, "last")[1].endswith("paid\n")
         told = run("history", new, "order")[1]
         assert "paid" in told or (name != "before" and "are compacted" in told)
 
@@ -184,12 +183,14 @@ def test_python_and_the_page_have_the_same_history(played, caplog: pytest.LogCap
 
     assert answers("before") == answers("after") == answers("one") and not caplog.text
     after, one, none = (disks.open(folder / name) for name in ("after", "one", "none"))
+    assert not after.peers["server-1-1"].entries(1).limits
     assert not list(after.peers["server-1-1"].entries()), "by default only the log"
     assert {opened.verdict().result for opened in (disks.open(folder / "before"), after, one, none)} == {"fine"}
     assert not warns(after.verdict) and warns(one.verdict) and warns(none.verdict)
     assert none.configurations() == after.configurations()
     for peer in (one.peers["server-1-0"], none.peers["server-1-1"]):
-        assert warns(partial(list, peer.entries(1))) and peer.starts() == after.peers[peer.name].starts()
+        assert "are compacted" in peer.entries(1).limits[0] and not peer.entries().limits
+        assert peer.starts() == after.peers[peer.name].starts()
         with pytest.raises(disks.DiskError, match="cannot be reached"):
             peer.state(5)
     with pytest.raises(disks.DiskError, match="the earliest time"):

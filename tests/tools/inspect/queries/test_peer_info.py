@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import shardkv
+from shardkv import disks
 from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, addresses_key
 from shardkv.raftlog.codec import dumps
 from shardkv.testing import SimpleMachine
@@ -99,6 +100,20 @@ def test_a_controllers_records_are_shown_as_configurations_with_the_present_serv
         assert "the latest change, to configuration 2: group 1 has" in out and "\\" not in out
         run(peer, "--html", tmp_path / "page")
     assert "the latest change, to configuration 2" in str(browser_data(tmp_path / "page"))
+
+
+def test_a_controllers_operation_names_its_record_and_its_change(tmp_path: Path) -> None:
+    steps = [put_next_config(FIRST, 0), put_current_config(FIRST, 0), put_next_config(SECOND, 1)]
+    steps += [Put(b"next", b"no record"), Put(b"other", b"")]
+    peer = PeerBuilder(0, [command(index, 2, step) for index, step in enumerate(steps, 2)], 6, gid=0).write(tmp_path)
+    expected = [("next", 1), ("current", 1), ("next", 2), (None, None), (None, None)]
+    with read_in_process():
+        entries = disks.open(peer).peers[peer.name].entries()
+        assert [(one.record, one.num) for entry in entries for one in entry.operations] == expected
+        for place in (peer, tmp_path):
+            rows = map(json.loads, run("log", place, "--json")[1].splitlines())
+            assert [(one["record"], one["num"]) for row in rows for one in row.get("operations", ())] == expected
+        assert "current" not in run("log", peer, "--json", "--redact")[1]
 
 
 def test_an_embedded_store_is_named_by_its_folder(tmp_path: Path) -> None:
