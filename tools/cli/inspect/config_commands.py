@@ -16,14 +16,16 @@ from shardkv.tools.cli.inspect.commands import (
 )
 from shardkv.tools.cli.inspect.group_commands import read_traces_or_exit
 from shardkv.tools.common.failure import EXIT_USAGE, fail
-from shardkv.tools.inspect.messages.configs import Configuration, ShardMove
+from shardkv.tools.inspect.messages.configs import ConfigChange, Configuration, TimedMove
 from shardkv.tools.inspect.text.formatting import (
+    Row,
     escape_unprintable,
     format_duration,
     format_noun_with_numbers,
     format_ranges,
     format_time,
 )
+from shardkv.tools.inspect.timeline.config_changes import config_changes
 from shardkv.tools.inspect.timeline.config_history import configurations
 
 
@@ -31,36 +33,60 @@ from shardkv.tools.inspect.timeline.config_history import configurations
 @dirs_and_connect_arguments
 @json_option
 def config_history(directories: Sequence[Path], as_json: bool) -> None:
-    """Show each configuration: when it was posted, by which request, which shards moved where, and how long each step
-    took. A change that was cancelled or is not finished says so.
+    """Show each configuration: who asked for it, which entries posted it and put it into force, which controllers have
+    it, which shards moved where, and how long each step took. A change that was cancelled or is not finished says so.
 
     DIR is the directory of a controller, or of a cluster. The steps of the moves are in the logs of the shard groups.
+    The exit code is 3 if the disks are too few, have forked, or may be old.
 
     \b
     Example: shardkv inspect config-history shardkv-data
     --json: one object per configuration: num posted_ms in_force_ms request client seq source committed groups shards
     finished cancelled (why, or "") cancelled_ms stayed moves_known repair note
-    moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
+    moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}]
+    status by joined left configuration {num shards groups} posted_index posted_term posted_leader
+    in_force_index in_force_term in_force_leader peers {name: log, snapshot, missing or unknown}.
     """
     _, groups, worst = read_traces_or_exit(directories)
     if 0 not in groups:
         fail("none of these peers is a controller: only group 0 has the configurations", EXIT_USAGE)
-    for config in configurations(groups):
+    configs = configurations(groups)
+    for config, change in zip(configs, config_changes(groups[0], configs), strict=True):
         if as_json:
-            print_json(asdict(config))
+            print_json(_config_row(config, change))
         else:
-            click.echo("\n".join(_config_lines(config)))
+            click.echo("\n".join(_config_lines(config, change)))
     sys.exit(worst)
 
 
-def _config_lines(config: Configuration) -> Iterator[str]:
+def _config_row(config: Configuration, change: ConfigChange) -> Row:
+    row = {key: value for key, value in asdict(config).items() if key != "previous"}
+    # Where both have a key, scripts expect the form of `config`: moves with their times, and "" for no request.
+    row |= {key: value for key, value in vars(change).items() if key not in row}
+    return row | {"configuration": {key: row[key] for key in ("num", "shards", "groups")}, "peers": dict(change.peers)}
+
+
+def _position_lines(change: ConfigChange) -> Iterator[str]:
+    for step, index, term, leader in (
+        ("posted", change.posted_index, change.posted_term, change.posted_leader),
+        ("put into force", change.in_force_index, change.in_force_term, change.in_force_leader),
+    ):
+        if index is not None:
+            yield f"  {step} by entry {index} of term {term}" + (f", which {leader} led" if leader else "")
+    places = ", ".join(f"{name} {location}" for name, location in change.peers.items())
+    yield f"  {'its post ' if change.status == 'running' else ''}on the disks: {places}"
+
+
+def _config_lines(config: Configuration, change: ConfigChange) -> Iterator[str]:
     took = "not in force" if not config.finished else f"in force {format_time(config.in_force_ms)}"
     if config.posted_ms is not None and config.in_force_ms is not None:
         took += f" (after {format_duration(config.in_force_ms - config.posted_ms)})"
     sure = "" if config.committed else ", not known to be committed"
     yield f"configuration {config.num}: posted {format_time(config.posted_ms)}, {took}, from the {config.source}{sure}"
-    by = f"request {config.request}" if config.request else "no request id"
-    yield f"  by {by}" + (f", client {config.client}#{config.seq}" if config.client else "")
+    by = escape_unprintable(change.by or "an unknown author")
+    request = f"request {config.request}" if config.request else "no request id"
+    yield f"  by {by}, {request}" + (f", client {config.client}#{config.seq}" if config.client else "")
+    yield from _position_lines(change)
     if config.repair:
         yield f"  {config.note}"
     if config.cancelled:
@@ -71,7 +97,7 @@ def _config_lines(config: Configuration) -> Iterator[str]:
         yield "  the change is not finished: the controllers go on with it while they run"
     if not config.moves_known:
         yield "  its moves are not known: the configuration before it is missing"
-    ways: dict[tuple[int, int], list[ShardMove]] = {}
+    ways: dict[tuple[int, int], list[TimedMove]] = {}
     for step in config.moves:
         ways.setdefault((step.source, step.target), []).append(step)
     for (source, target), steps in sorted(ways.items()):
@@ -81,7 +107,7 @@ def _config_lines(config: Configuration) -> Iterator[str]:
             yield f"    shard {step.shard}: {_shard_move_text(step, config)}"
 
 
-def _shard_move_text(step: ShardMove, config: Configuration) -> str:
+def _shard_move_text(step: TimedMove, config: Configuration) -> str:
     marks = [
         ("posted", config.posted_ms),
         ("frozen", step.freeze_ms),

@@ -11,15 +11,18 @@ from dataclasses import replace
 from shardkv.ctrler.config_store import (
     CURRENT_CONFIG_KEY,
     NEXT_CHANGE_KEY,
+    TOKENS_KEY,
     config_key,
     unpack_change,
     unpack_config,
+    unpack_grants,
     unpack_past_config,
 )
 from shardkv.ctrler.repairs import REPAIRS_KEY, unpack_repairs
 from shardkv.machine.kv_machine import ShardMoveCommand
 from shardkv.raftlog.codec import CodecError, pack_membership
 from shardkv.raftlog.machine import Operation, decode_operations
+from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.tools.inspect.disk.readable_entries import decode_membership_entry, decode_noop_leader
 from shardkv.tools.inspect.messages.configs import config_record_of
@@ -31,6 +34,7 @@ from shardkv.tools.inspect.messages.json_lines import (
     MoveStepEvent,
     NewEpoch,
     RepairsRecorded,
+    TokensRecorded,
 )
 from shardkv.wire.protocol import (
     DeleteShard,
@@ -114,7 +118,8 @@ def _controller_events(operation: Operation) -> Iterator[EntryEvent]:
     if isinstance(put, Put) and (found := controller_record_event(put.key, put.value)):
         if isinstance(found, ConfigRecord):
             client = f"{operation.client:016x}" if operation.client else None
-            found = replace(found, client=client, seq=operation.seq, version=put.version)
+            token = None if operation.token is None else operation.token.hex()
+            found = replace(found, client=client, seq=operation.seq, version=put.version, token=token)
         yield found
 
 
@@ -122,7 +127,10 @@ def controller_record_event(key: bytes, value: bytes) -> EntryEvent | None:
     """Return the event that a controllers' record (`key` and `value`, from a put or from the state) represents, or None
     if it represents none. Raises `CodecError`."""
     if key == REPAIRS_KEY.encode():
-        return RepairsRecorded([[one.kind, one.num, one.text] for one in unpack_repairs(value).made])
+        made = unpack_repairs(value).made
+        return RepairsRecorded([[one.kind, one.num, one.text] for one in made], [one.after for one in made])
+    if key == TOKENS_KEY.encode():
+        return TokensRecorded({token_id(grant.verifier).hex(): grant.name for grant in unpack_grants(value)})
     if key == CURRENT_CONFIG_KEY.encode():
         return config_record_of(unpack_config(value), "current")
     if key == NEXT_CHANGE_KEY.encode():

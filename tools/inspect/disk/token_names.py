@@ -8,18 +8,9 @@ from functools import lru_cache
 from pathlib import Path
 
 from shardkv.peer.tokens import TOKEN_LIST_FILE, Grant, checked_grants
-from shardkv.raftlog import authors
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.net.access import token_id
-from shardkv.tools.inspect.text.fixed_phrases import OPERATOR_AUTHOR, format_token_author
-
-_SPECIAL_AUTHOR_NAMES = {
-    None: "unknown",
-    authors.ANONYMOUS_AUTHOR: "a caller without a token",
-    authors.LEADER_AUTHOR: "the leader itself",
-    authors.PEER_AUTHOR: "a peer",
-    authors.OPERATOR_AUTHOR: OPERATOR_AUTHOR,
-}
+from shardkv.tools.inspect.text.fixed_phrases import SPECIAL_AUTHOR_NAMES, format_token_author
 
 
 def author_display_name(token: bytes | None, directory: Path, earlier: Mapping[str, str] | None = None) -> str:
@@ -31,8 +22,10 @@ def author_display_name(token: bytes | None, directory: Path, earlier: Mapping[s
     The names are from the peer's last list of tokens, and from `earlier`, which has older ones by their id in hex. A
     token that is in neither, because it was withdrawn, is shown by its id.
     """
-    if token is None or token in _SPECIAL_AUTHOR_NAMES:
-        return _SPECIAL_AUTHOR_NAMES[token]
+    if token is None:
+        return "unknown"
+    if token in SPECIAL_AUTHOR_NAMES:
+        return SPECIAL_AUTHOR_NAMES[token]
     try:
         changed_ns = (directory / TOKEN_LIST_FILE).stat().st_mtime_ns
     except OSError:

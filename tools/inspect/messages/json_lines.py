@@ -134,17 +134,26 @@ class NewEpoch(EntryEvent):
 
 @dataclass(frozen=True)
 class RepairsRecorded(EntryEvent):
-    """The controllers' list of rebuilds, recoveries and restores: [kind, number, text] for each."""
+    """The controllers' list of rebuilds, recoveries and restores: [kind, number, text] for each. `after` has the
+    number of the configuration before each one."""
 
     made: list[list[Any]]
+    after: list[int] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class TokensRecorded(EntryEvent):
+    """The controllers' list of tokens: their `names`, by id in hex."""
+
+    names: dict[str, str]
 
 
 @dataclass(frozen=True)
 class ConfigRecord(EntryEvent):
     """A configuration record of the controllers. `record` says which one: "next", "current" or "past".
 
-    `client`, `seq` and `version` are those of the put that wrote it. `end_ms` is known only for a past configuration,
-    and `why` only for one in a stored state.
+    `client`, `seq`, `version` and `token` (the author, in hex) are those of the put that wrote it. `end_ms` is known
+    only for a past configuration, and `why` only for one in a stored state.
     """
 
     num: int
@@ -160,6 +169,7 @@ class ConfigRecord(EntryEvent):
     cancelled: str = ""
     why: str = ""
     end_ms: int = 0
+    token: str | None = None
 
 
 _EVENT_TYPES_BY_NAME = {
@@ -168,6 +178,7 @@ _EVENT_TYPES_BY_NAME = {
     "move": MoveStepEvent,
     "epoch": NewEpoch,
     "repair": RepairsRecorded,
+    "tokens": TokensRecorded,
     "config": ConfigRecord,
 }
 _EVENT_NAMES_BY_TYPE = {kind: name for name, kind in _EVENT_TYPES_BY_NAME.items()}

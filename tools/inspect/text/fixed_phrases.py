@@ -5,10 +5,18 @@
 
 from __future__ import annotations
 
+from shardkv.raftlog import authors
+
 STORED_STATE_PHRASE = "the stored state"
 """The phrase with which a replay's `start` field begins if the replay started from the stored state, and so verified
 nothing before it."""
 OPERATOR_AUTHOR = "the operator"
+SPECIAL_AUTHOR_NAMES = {
+    authors.ANONYMOUS_AUTHOR: "a caller without a token",
+    authors.LEADER_AUTHOR: "the leader itself",
+    authors.PEER_AUTHOR: "a peer",
+    authors.OPERATOR_AUTHOR: OPERATOR_AUTHOR,
+}
 _TOKEN_AUTHOR_PREFIX = "token "
 
 

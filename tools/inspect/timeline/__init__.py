@@ -2,6 +2,7 @@
 
 merge_events    puts the events of all peers in one order
 config_history  lists the configurations, with the steps of their moves
+config_changes  adds who asked for each one, its entries, and which disks have it
 event           defines an event of the timeline, and its filter
 journal_events  turns the lines of a journal into events
 event_reasons   describes the journal lines that say why something happened

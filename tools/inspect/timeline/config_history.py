@@ -4,22 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import zip_longest
 
 from shardkv.ctrler.refusals import parse_cancel_cause
+from shardkv.ctrler.repairs import REBUILD_KIND
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.commit_proof import CommitStatus
-from shardkv.tools.inspect.messages.configs import Configuration, ShardMove, configuration_from_record
-from shardkv.tools.inspect.messages.json_lines import (
-    ConfigRecord,
-    MoveStepEvent,
-    RepairsRecorded,
-    from_json,
-)
-from shardkv.tools.inspect.text.formatting import (
-    escape_unprintable,
-)
-from shardkv.tools.inspect.timeline.event import Event as Event
+from shardkv.tools.inspect.messages.configs import Configuration, TimedMove, configuration_from_record
+from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MoveStepEvent, RepairsRecorded, from_json
+from shardkv.tools.inspect.text.formatting import escape_unprintable
 
 CANCEL_REASON_TEXTS = {
     "yes": "by an operator",
@@ -38,9 +32,18 @@ def configurations(groups: Mapping[int, GroupHistory]) -> list[Configuration]:
         return []
     controllers = groups[0]
     traces = list(controllers.traces.values())
-    configs = {config.num: config for config in _stored_configs(traces)}
+    # The stored states come first, because all that they hold is committed. A state that has a change's outcome
+    # counts before one that does not have it yet.
+    configs = {config.num: config for config in sorted(_stored_configs(traces), key=lambda one: bool(one.cancelled))}
+    # The entries that wrote `next` may be compacted. There is no such record before the first change.
+    posted = [from_json(ConfigRecord, state["next"]) for one in traces for state in one.current if state.get("next")]
+    for change in posted:
+        configs.setdefault(change.num, configuration_from_record(change))
     _add_logged_changes(configs, controllers)
-    _add_stored_next_config(configs, traces)
+    for change in posted:
+        config = configs[change.num]
+        config.stayed = config.stayed or unmoved_shards(change.shards, config.shards)
+        config.cancelled = config.cancelled or CANCEL_REASON_TEXTS.get(change.cancelled, "")
     _mark_configs_made_by_repair(configs, controllers)
     _add_moves(configs, groups)
     return [configs[num] for num in sorted(configs)]
@@ -51,25 +54,13 @@ def _add_logged_changes(configs: dict[int, Configuration], controllers: GroupHis
     writes = [(record, committed) for record, committed in config_writes(controllers) if committed != "no"]
     # Committed writes come first, because the first post of a number counts.
     for record, committed in sorted(writes, key=lambda write: write[1] != "yes"):
-        # `next` posts a change, which is shown even while in doubt. `current` puts it in force, but only if committed.
+        # `next` posts a change, which is shown even while in doubt. The records of its end count only if committed.
         if record.record == "next":
             _apply_write_of_next_change(record, configs, committed == "yes")
-        elif record.record == "current" and committed == "yes":
-            _mark_config_in_force(
+        elif committed == "yes":
+            _apply_decided_config(
                 record, configs.setdefault(record.num, replace(configuration_from_record(record), source="log"))
             )
-
-
-def _add_stored_next_config(configs: dict[int, Configuration], traces: Sequence[PeerTrace]) -> None:
-    """Update `configs` from the record `next` in each controller's stored state, because the entries that wrote it may
-    be compacted."""
-    for trace in traces:
-        for state in trace.current:
-            if state.get("next"):  # there is none before the first change
-                change = from_json(ConfigRecord, state["next"])
-                config = configs.setdefault(change.num, configuration_from_record(change))
-                config.stayed = config.stayed or unmoved_shards(change.shards, config.shards)
-                config.cancelled = config.cancelled or CANCEL_REASON_TEXTS.get(change.cancelled, "")
 
 
 def _mark_configs_made_by_repair(configs: Mapping[int, Configuration], controllers: GroupHistory) -> None:
@@ -78,10 +69,14 @@ def _mark_configs_made_by_repair(configs: Mapping[int, Configuration], controlle
     # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never
     # posted.
     latest = max(records, key=lambda record: (record.term, record.index), default=RepairsRecorded([]))
-    for kind, num, text in latest.made:
+    for (kind, num, text), after in zip_longest(latest.made, latest.after):
         if num in configs:  # a repair is recorded before its change is posted
             configs[num].repair = kind
             configs[num].note = escape_unprintable(text)
+            # The configuration before a rebuild was lost, whatever these controllers had. A peer of 1.3.0 does not
+            # send `after`.
+            if kind != REBUILD_KIND and after is not None:
+                configs[num].previous = after
 
 
 def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupHistory]) -> None:
@@ -89,12 +84,12 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
     steps."""
     steps = _committed_move_steps(groups)
     for num, config in configs.items():
-        # Configuration 1 is the first, and needs no predecessor.
-        config.moves_known = num == 1 or num - 1 in configs
+        # The first configuration needs no predecessor.
+        config.moves_known = config.previous == 0 or config.previous in configs
         if not config.moves_known:
             continue
         unowned = [0] * len(config.shards)  # as before the first configuration
-        old_owners = configs[num - 1].shards if num - 1 in configs else unowned
+        old_owners = configs[config.previous].shards if config.previous else unowned
         for shard, (source, target) in enumerate(zip(old_owners, config.shards, strict=False)):
             if source == target:
                 continue
@@ -104,9 +99,7 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
             in_order = at_source.get("freeze"), at_target.get("chunk"), install, at_source.get("delete")
             # A step has no known time if its entry is not available, or has the time 0.
             times = (None if step is None else step.time_ms or None for step in in_order)
-            move = ShardMove(shard, source, target, *times)
-            move.rows = None if install is None else install.rows
-            config.moves.append(move)
+            config.moves.append(TimedMove(shard, source, target, *times, None if install is None else install.rows))
 
 
 def _committed_move_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, MoveStepEvent]]:
@@ -160,10 +153,12 @@ def _apply_write_of_next_change(record: ConfigRecord, configs: dict[int, Configu
     config.stayed = unmoved_shards(record.shards, config.shards)
 
 
-def _mark_config_in_force(record: ConfigRecord, known: Configuration) -> None:
-    """Update the configuration `known` for a committed write of the record `current`, which puts it in force."""
-    known.in_force_ms = record.time_ms or known.in_force_ms
-    known.finished = True
+def _apply_decided_config(record: ConfigRecord, known: Configuration) -> None:
+    """Update the configuration `known` for a committed write of its record in the history, which decides where the
+    shards end up, or of the record `current`, which puts it in force."""
+    if record.record == "current":
+        known.in_force_ms = record.time_ms or known.in_force_ms
+        known.finished = True
     known.stayed = known.stayed or unmoved_shards(known.shards, record.shards)
     # The cancel may be compacted. And a shard stays without one if its keys would belong to no group.
     if known.stayed and not known.cancelled:
