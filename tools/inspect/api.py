@@ -28,12 +28,13 @@ from shardkv.tools.inspect.cluster.peer_traces import (
 )
 from shardkv.tools.inspect.cluster.sibling_peers import last_entry_time
 from shardkv.tools.inspect.lost_writes.search import LostWrites, lost_writes
-from shardkv.tools.inspect.messages.configs import shard_config_of
+from shardkv.tools.inspect.messages.configs import ConfigChange
 from shardkv.tools.inspect.messages.peer_starts import Start
 from shardkv.tools.inspect.messages.time_query import KeyRange
 from shardkv.tools.inspect.point_in_time.cluster_state import cluster_at
 from shardkv.tools.inspect.text.time_parser import is_wall_time, parse_time
 from shardkv.tools.inspect.timeline.clock_offsets import clock_warnings
+from shardkv.tools.inspect.timeline.config_changes import config_changes
 from shardkv.tools.inspect.timeline.config_history import configurations
 from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
@@ -148,12 +149,25 @@ class Disks:
         The result has `limits` if those disks are too few, old or forked. Raises `DiskError` if no controller can be
         read.
         """
+        changes = self.changes()
+        return _listing(
+            (one.configuration for one in changes if one.status != "running"), (), changes.limits, changes.notes
+        )
+
+    def changes(self) -> Listing[ConfigChange]:
+        """Return the changes of the configuration, oldest first, as ``inspect config-history`` shows them. The last one
+        may still run.
+
+        The result has `limits` if the controllers' disks are too few, old or forked. A majority of them is enough.
+        Raises `DiskError` if no controller can be read.
+        """
         places = [peer.directory for peer in self.peers.values() if peer.gid == 0]
         with as_disk_errors():
             traces = readable_traces(places) or [*map(read_trace, places)]  # which raises the reason
         if not any(is_controller_disk(trace.head) for trace in traces):
             raise DiskError(f"{self.directory} has no controller that can be read")
-        found = (shard_config_of(one) for one in configurations(group_histories(traces)) if one.finished)
+        groups = group_histories(traces)
+        found = config_changes(groups[0], configurations(groups))
         return _listing(found, self._available().given_peer_doubts(0), _damage_in(traces))
 
     def _available(self) -> AvailableDisks:
