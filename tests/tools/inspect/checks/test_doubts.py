@@ -21,6 +21,7 @@ from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
 from shardkv.tools.inspect.disk import read_facts
 from tests.support.campaigns import CAMPAIGN
+from tests.support.cli import call
 from tests.tools.inspect.checks.doubtful_disks import BYSTANDER, CONDITIONS, KEY, write_all_conditions
 from tests.tools.inspect.helpers import browser_data, read_in_process, run
 from tests.tools.inspect.peer_builder import PeerBuilder, command, noop
@@ -155,12 +156,90 @@ def test_lost_says_nothing_only_if_nothing_can_be_lost(folders: Path, condition:
 
 
 @pytest.mark.parametrize("condition", ["healthy", "compacted-fork", "missing-group"])
-def test_the_page_and_python_name_the_same_doubts(folders: Path, condition: str, tmp_path: Path, caplog) -> None:
+def test_the_page_and_python_name_the_same_doubts(folders: Path, condition: str, tmp_path: Path) -> None:
     with read_in_process():
         run(folders / condition, "--html", tmp_path / "page.html")
-        disks.open(folders / condition).timeline()
-    for said in (json.dumps(browser_data(tmp_path / "page.html")), caplog.text):
+        events = disks.open(folders / condition).timeline()
+    for said in (json.dumps(browser_data(tmp_path / "page.html")), "\n".join(events.limits + events.notes)):
         assert bool(re.search(DOUBTS.get(condition, "not known: "), said)) == (condition in DOUBTS)
+    assert bool(events.limits) == (condition == "missing-group")  # the timeline has both sides of a fork
+
+
+COMMANDS = (
+    ["history", KEY],
+    ["history"],
+    ["log", "--stats"],
+    ["scan", "--at", "end"],
+    ["config-history"],
+    ["timeline"],
+    ["shiviz"],
+)
+
+
+def exit_codes(folder: Path) -> list[int]:
+    with read_in_process():
+        return [run(verb, folder, *words)[0] for verb, *words in COMMANDS]
+
+
+def copy_without(source: Path, target: Path, *patterns: str) -> Path:
+    return shutil.copytree(source, target / "cluster", ignore=shutil.ignore_patterns(*patterns))
+
+
+@pytest.mark.parametrize(
+    ("condition", "codes"),
+    [
+        ("gap", [0] * 7),
+        ("old-majority", [3] * 7),
+        ("old-by-its-events", [3] * 7),
+        ("stale-minority", [3] * 7),
+        ("missing-group", [3] * 7),
+        ("fork", [1, 1, 0, 3, 3, 0, 0]),
+    ],
+)
+def test_the_exit_code_says_whether_the_disks_vouch(folders: Path, condition: str, codes: list[int]) -> None:
+    assert exit_codes(folders / condition) == codes
+
+
+def test_a_majority_settles_everything_but_what_each_peer_did(folders: Path, tmp_path: Path) -> None:
+    folder = copy_without(folders / "healthy", tmp_path, "server-2-0")
+    (folder / "server-2-0").mkdir()
+    assert exit_codes(folder) == [0, 0, 0, 0, 0, 3, 3]
+    with read_in_process():
+        assert [run(verb, folder, "--group", gid)[0] for verb in ("diff", "timeline") for gid in (1, 2)] == [0, 3, 0, 3]
+        assert run("diff", folder / "server-2-1", folder / "server-2-2")[0] == 0
+
+
+def test_the_controllers_alone_cannot_say_that_a_key_has_no_history(folders: Path, tmp_path: Path) -> None:
+    folder = copy_without(folders / "healthy", tmp_path, "server-[12]-?")
+    with read_in_process():
+        code, out, _ = run("history", folder, KEY)
+        assert code == 3 and "none of its peers can be read here" in out
+        assert disks.open(folder).configurations().limits == ()
+
+
+def test_one_peer_answers_for_itself_but_several_must_be_enough(folders: Path) -> None:
+    behind, other = (folders / "one-behind" / name for name in ("server-2-1", "server-0-0"))
+    with read_in_process():
+        assert run("history", behind, KEY)[0] == run("history", behind)[0] == 0
+        for verb in ("verdict", "verify", "timeline"):
+            assert (run(verb, behind)[0], run(verb, behind, other)[0]) == (0, 3), verb
+
+
+def test_a_subdirectory_that_was_not_read_leaves_the_verdict_partial(folders: Path, tmp_path: Path) -> None:
+    folder = copy_without(folders / "healthy", tmp_path)
+    shutil.copytree(folder / "server-2-0", folder / "more" / "server-2-0")
+    with read_in_process():
+        assert [run(verb, folder)[0] for verb in ("verdict", "verify", "history")] == [3, 3, 0]
+
+
+def test_a_backup_of_a_stale_minority_needs_consent(folders: Path, tmp_path: Path) -> None:
+    words = ("backup", tmp_path / "file", "--from", folders / "stale-minority")
+    with read_in_process():
+        refused = call(*words)
+        assert refused.exit_code == 3 and "only 1 of 3 voters" in refused.stderr and not any(tmp_path.iterdir())
+        accepted = call(*words, "--accept-loss")
+    assert accepted.exit_code == 0 and "only 1 of 3 voters" in accepted.stderr and (tmp_path / "file").exists()
+    assert call("backup", tmp_path / "other", "--accept-loss").exit_code == 2
 
 
 @pytest.mark.parametrize("condition", ["compacted-fork", "old-group", "stale-minority", "missing-group"])
@@ -257,13 +336,14 @@ def test_a_peer_that_has_missed_only_an_election_gets_no_doubt(tmp_path: Path) -
     assert asked("log", first)[1] == ""
 
 
-def test_an_old_copy_proves_nothing_after_a_move_that_it_lacks_although_it_has_gone_on(folders: Path) -> None:
+def test_an_old_copy_proves_nothing_around_a_move_that_it_lacks_although_it_has_gone_on(folders: Path) -> None:
     folder = folders / "old-group-gone-on"
     _, move = asked("config-history", folder)[0]
     assert asked("log", folder, "--group", 2, "--last", 1)[0][0]["time_ms"] > move["in_force_ms"]
     with read_in_process():
-        assert disks.cluster_state(folder, at=f"{move['posted_ms'] - 1}ms").limits == ()
-        assert OLD in disks.cluster_state(folder, at=f"{move['in_force_ms']}ms").limits[0]
+        # No disk says how long before the move the copy was made.
+        for time_ms in (move["posted_ms"] - 1, move["in_force_ms"]):
+            assert OLD in disks.cluster_state(folder, at=f"{time_ms}ms").limits[0]
 
 
 def test_a_minority_is_called_stale_only_if_it_lacks_a_finished_move(folders: Path, tmp_path: Path) -> None:

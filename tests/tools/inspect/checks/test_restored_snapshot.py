@@ -43,29 +43,25 @@ def log_stop(folder: Path, peer: int, ms: int = 50) -> None:
     write_event_log(folder, f"server-1-{peer}", start_event(1, 1, term=1), {"event": "stopped", "time": NOON_MS + ms})
 
 
-def without_limits(out: str) -> list[object]:
-    rows = map(json.loads, out.splitlines())
-    return [{key: value for key, value in row.items() if key != "limits"} for row in rows]
-
-
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    "words",
+    ("words", "code_before", "code"),
     [
-        "inspect verify DIR",
-        "inspect diff DIR --group 1",
-        "inspect lost DIR",
-        "inspect history DIR",
-        "inspect history DIR key",
-        "inspect history PEER key",
-        "inspect log DIR --stats",
-        "inspect scan DIR --at end",
-        "inspect undo DIR RUN",
-        "inspect undo DIR RUN --prefix other",
-        "backup FILE --from DIR",
+        ("inspect verify DIR", 0, 3),
+        ("inspect diff DIR --group 1", 0, 3),
+        ("inspect lost DIR", 0, 3),
+        ("inspect history DIR", 0, 3),
+        ("inspect history DIR key", 0, 3),
+        ("inspect history PEER key", 0, 0),
+        ("inspect log DIR --stats", 0, 3),
+        ("inspect scan DIR --at end", 0, 3),
+        ("inspect undo DIR RUN --prefix key", 0, 1),
+        ("inspect undo DIR RUN --prefix other", 2, 3),
+        ("backup FILE --from DIR", 0, 3),
+        ("backup FILE --from DIR --accept-loss", 0, 0),
     ],
 )
-def test_each_command_names_the_doubt_of_a_majority_and_changes_nothing_else(tmp_path: Path, words: str) -> None:
+def test_each_command_names_the_doubt_of_a_majority(tmp_path: Path, words: str, code_before: int, code: int) -> None:
     folder, file = write_disks(tmp_path / "disks"), tmp_path / "backup"
     name = json.loads(run("history", folder, "--json")[1].splitlines()[0])["run"]
     names = {"DIR": folder, "PEER": folder / "server-1-2", "RUN": name, "FILE": file}
@@ -76,27 +72,25 @@ def test_each_command_names_the_doubt_of_a_majority_and_changes_nothing_else(tmp
         return found.exit_code, found.stdout, found.stderr
 
     log_stop(folder, 1)
-    code, out, err = ask("--json")
-    assert "later writes" not in out + err
+    found, out, err = ask("--json")
+    assert found == code_before and "later writes of" not in out + err
     log_stop(folder, 0)
-    same_code, doubted, err = ask("--json")
-    assert DOUBT in doubted + err
-    assert (same_code, without_limits(doubted)) == (code, without_limits(out))
-    same_code, out, err = ask()
-    assert same_code == code and f"not known: {DOUBT}" in " ".join((out + err).split())
+    for options in (["--json"], []):
+        found, out, err = ask(*options)
+        assert found == code and DOUBT in " ".join((out + err).split())
     assert "is complete" not in out and ": fine\n" not in out
 
 
 @pytest.mark.medium
-def test_programs_get_the_doubt(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_programs_get_the_doubt(tmp_path: Path) -> None:
     write_disks(tmp_path)
     log_stop(tmp_path, 0)
+    assert (disks.open(tmp_path).verdict().result, run(tmp_path)[0]) == ("fine", 0)
     log_stop(tmp_path, 1)
-    state = disks.cluster_state(tmp_path)
-    assert not state.limits and any(DOUBT in note for note in state.notes)
-    assert [DOUBT in limit for limit in disks.open(tmp_path).lost_writes().limits] == [True]
-    disks.open(tmp_path).timeline()
-    assert DOUBT in caplog.text
+    opened = disks.open(tmp_path)
+    assert (opened.verdict().result, run(tmp_path)[0]) == ("partial", 3)
+    for answer in (disks.cluster_state(tmp_path), opened.lost_writes(), opened.timeline()):
+        assert [DOUBT in limit for limit in answer.limits] == [True]
 
 
 def test_a_proven_old_copy_and_a_possible_one_make_a_majority(tmp_path: Path) -> None:
