@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -87,25 +88,36 @@ def behind_in(text: str) -> bool:
 def test_each_command_warns_of_a_time_in_the_span_and_of_no_other(stepped: Path, tmp_path: Path, words: str) -> None:
     runs = [json.loads(line) for line in run("history", stepped, "--json")[1].splitlines()]
     names = {"DIR": stepped, "PEER": stepped / "server-1-0", "RUN": runs[-2]["run"]}
-    for second, is_in_span in ((5, False), (13, True)):
+    for second, suffix, is_doubted in ((5, "", False), (13, "", True), (13, "@log", False)):
         names["FILE"] = tmp_path / f"backup-{second}"
-        found = call(*(names.get(word, word) for word in words.split()), f"{START_WALL_TIME_MS + 1000 * second}ms")
-        assert behind_in(found.stderr) == is_in_span
+        time = f"{START_WALL_TIME_MS + 1000 * second}ms{suffix}"
+        found = call(*(names.get(word, word) for word in words.split()), time)
+        assert behind_in(found.stderr) == is_doubted
+        code = (1 if "undo" in words else 3) if is_doubted else 0
         # `undo` refuses a range that ends before its run.
-        assert found.exit_code == (2 if words.endswith("RUN --until") else 0), found.stderr
+        assert found.exit_code == (2 if words.endswith("RUN --until") else code), found.stderr
 
 
 @pytest.mark.medium
-def test_programs_are_warned_too(stepped: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_commands_that_history_prints_are_not_in_doubt(stepped: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    delete = json.loads(run("history", stepped, "--json")[1].splitlines()[-2])
+    assert clock_warnings([stepped], delete["first_ms"])
+    for line in (delete["undo"], delete["command"].partition(" > ")[0]):
+        assert call(*shlex.split(line)[1:]).exit_code == 0, line
+
+
+@pytest.mark.medium
+def test_programs_are_warned_too(stepped: Path) -> None:
     ten_minutes_ago = START_WALL_TIME_MS / 1000 + 3000
     last = json.loads(run("history", stepped, "--since", ten_minutes_ago, "--json")[1].splitlines()[-1])
     assert list(map(behind_in, last["limits"])) == [True]
-    assert any(map(behind_in, disks.cluster_state(stepped, at=ten_minutes_ago).notes))
-    disks.open(stepped).timeline(since=ten_minutes_ago, gid=0)
-    disks.open(stepped).timeline(until="end")
-    assert not behind_in(caplog.text + run("log", stepped, "--until", "end")[2])
-    disks.open(stepped).timeline(since=ten_minutes_ago)
-    assert behind_in(caplog.text)
+    assert any(map(behind_in, disks.cluster_state(stepped, at=ten_minutes_ago).limits))
+    assert disks.cluster_state(stepped, at=f"{START_WALL_TIME_MS + 13_000}ms@log").limits == ()
+    opened = disks.open(stepped)
+    assert opened.timeline(since=ten_minutes_ago, gid=0).limits == opened.timeline(until="end").limits == ()
+    assert not behind_in(run("log", stepped, "--until", "end")[2])
+    assert list(map(behind_in, opened.timeline(since=ten_minutes_ago).limits)) == [True]
 
 
 @pytest.mark.medium
