@@ -43,6 +43,7 @@ They use these modules:
 
 The remaining modules do other work:
 
+    connecting      has `shardkv.connect_controllers`, which gives a program a `ControllerClient`
     process         creates the directory of a controller peer, and runs the peer
     first_change    refuses a first configuration if the cluster has had one before
     start_config    works out which configuration a starting peer has recovered, for its journal
