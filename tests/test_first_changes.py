@@ -28,6 +28,7 @@ assert set(get_args(protocol.Step)) == set(protocol.STEP_SPECS), "Step and STEP_
 """
 
 USE = """
+import pytest
 import trio
 from click.testing import CliRunner
 from shardkv import txn
@@ -57,21 +58,25 @@ assert done.exit_code == 0 and "lag_s = 90" in Path("two/cluster.toml").read_tex
 assert raft_config(read_settings(Path("two/server-1-0.toml"))).lag_s == 90
 assert ProcessCluster(Path("three"), lag_s=7).layout.local_manifest().lag_s == 7
 
-from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, pack_change, unpack_change
-from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.types import HIGHEST_LEVEL
+async def pin_a_shard():
+    async with ProcessCluster(Path("pins"), ctrl_peers=1, groups=2, replicas=1, shards=2) as cluster:
+        async with shardkv.connect_controllers("pins") as control:
+            await control.pin(0)
+            await cluster.kill("server-0-0")
+            await cluster.start("server-0-0")
+            first, second = (await control.query()).shards
+            with pytest.raises(shardkv.Refused, match="shard 0 is pinned"):
+                await control.move(0, second)
+            with pytest.raises(shardkv.Refused, match="there is no shard 2"):
+                await control.pin(2)
+            assert await control.move(1, first) == 2
+
+trio.run(pin_a_shard)
+done = CliRunner().invoke(cli, ["inspect", "log", "pins", "--by", "the operator"], catch_exceptions=False)
+assert done.exit_code == 0 and "pins are now: [0]" in done.output, done.output
+
 from shardkv.tools.testkit.sim_cluster.cluster import start_cluster
 from shardkv.tools.testkit.sim_cluster.world import simulate
-
-async def read_the_first_change(world):
-    cluster = await start_cluster(world, groups=1, replicas=1)
-    change = (await cluster._controller().controller.read_state()).change
-    assert change.level == HIGHEST_LEVEL
-    old = dumps([RECORD_FORMAT_VERSION, change.config.to_json(), b"id", b"nonce", 7, [0], 0])
-    assert unpack_change(old).level == 0 and pack_change(unpack_change(old)) == old
-
-simulate(read_the_first_change)
-
 from shardkv.tools.simulate.nemesis import Nemesis
 from shardkv.tools.simulate.parameters import draw_parameters
 
@@ -101,14 +106,17 @@ def changed(text: str, statement: str) -> str:
         case ["a", "new", "line", "in", name] | ["a", "method", "of", name]:
             lines.insert(named(name).end_lineno, indent(statement, "    "))
         case ["a", "new", "item", "in", name]:
-            lines.insert(named(name).end_lineno - 1, statement.partition("  # ")[0] + ",")
+            lines.insert(named(name).end_lineno - 1, statement.replace(f"  # {comment}", "") + ",")
+        case ["a", "new", "entry", "in", name]:
+            lines.insert(named(name).end_lineno - 1, "\n".join(statement.splitlines()[1:-1]))
         case ["after", name]:
             lines.insert(named(name).end_lineno, statement)
         case ["a", "new", "type", "in", name]:
             lines[named(name).end_lineno - 1] += f" | {statement.partition('  # ')[0]}"
         case ["a", "new", "case", "in", name]:
             (method,) = (node for node in ast.walk(ast.parse(text)) if getattr(node, "name", "") == name)
-            lines.insert(method.end_lineno, indent(statement.partition("\n")[2], "        "))
+            first_case = next(node for node in ast.walk(method) if isinstance(node, ast.Match)).cases[0]
+            lines.insert(first_case.pattern.lineno - 1, indent(statement.partition("\n")[2], " " * 8))
         case ["at", "the", "start", "of", name]:
             (method,) = (node for node in ast.walk(ast.parse(text)) if getattr(node, "name", "") == name)
             lines.insert(
