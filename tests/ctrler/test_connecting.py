@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -49,7 +50,8 @@ def test_the_cluster_and_the_token_are_found_as_by_connect(tmp_path, monkeypatch
         assert trio.run(lambda: move(folder, token=ann)) == 4
         monkeypatch.delenv("SHARDKV_TOKEN")
         (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
-        exec(example.replace("shardkv-data", str(folder)), {})
+        (script := tmp_path / "example.py").write_text(example.replace("shardkv-data", str(folder)))
+        runpy.run_path(str(script))
         assert "change 5 is in force" in capsys.readouterr().out
     finally:
         trio.run(cluster.down)
