@@ -33,6 +33,7 @@ class Event:
     cause: str | None = None
     likely_until_ms: int | None = None
     last_index: int | None = None
+    num: int | None = None
     is_interval: bool = False
     """Whether the event spans a period from `time_ms` on, or happened at an unknown time after `time_ms`. It is not in
     the JSON output."""

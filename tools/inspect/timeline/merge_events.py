@@ -243,7 +243,7 @@ def _unlogged_config_events(groups: Mapping[int, GroupHistory], end_ms: int) -> 
     logged_in_force = {put.num for put, _ in config_writes(groups[0]) if put.record == "current"}
     for config in configurations(groups):
         for time_ms, kind, text in _change_steps_not_in_log(config, logged_in_force, end_ms):
-            yield Event(time_ms, _unknown_leader_name(groups[0]), 0, kind, 0, text)
+            yield Event(time_ms, _unknown_leader_name(groups[0]), 0, kind, 0, text, num=config.num)
 
 
 def _change_steps_not_in_log(
@@ -378,9 +378,10 @@ def _entry_events(group: GroupHistory, disks: Sequence[PeerTrace], journals: Seq
         name = _unknown_leader_name(group) if leader is None else peer_name(gid, leader)
         # An election is a fact without a commit.
         doubt = "" if isinstance(entry, Elected) else _COMMIT_STATUS_SUFFIXES[committed]
+        num = entry.num if isinstance(entry, ConfigRecord | MoveStepEvent) else None
+        event = Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, num=num)
         # A promotion's entry has no time, so it is placed where its learner had caught up.
-        order_ms = promotions.get((entry.term, entry.index), 0)
-        yield Event(entry.time_ms, name, gid, kind, entry.term, text + doubt, index=entry.index, order_ms=order_ms)
+        yield replace(event, order_ms=promotions.get((entry.term, entry.index), 0))
 
 
 def _entries_with_event_text(group: GroupHistory) -> Iterator[tuple[EntryEvent, CommitStatus, tuple[str, str]]]:

@@ -14,6 +14,7 @@ from unittest import mock
 import pytest
 
 from shardkv import disks
+from shardkv.config import ShardConfig
 from shardkv.raftlog.journal_lines import (
     CAUGHT_UP_LINE,
     DROPPED_ENTRIES_LINE,
@@ -31,6 +32,7 @@ from shardkv.tools.inspect.report.shiviz import HostEvent, order_with_vector_clo
 from shardkv.tools.inspect.report.timeline_page import build_timeline_page
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.wire.protocol import Freeze
+from tests.support.disks import put_current_config, put_next_config
 from tests.tools.inspect.helpers import read_in_process, run
 from tests.tools.inspect.peer_builder import NOON_MS, PeerBuilder, command, commands, journal_record, noop
 from tests.tools.inspect.small_peer import damage_record
@@ -155,6 +157,16 @@ def test_a_damaged_peer_is_told_and_the_others_are_shown(tmp_path: Path) -> None
     code, out, err = run("timeline", *directories)
     assert code == 1 and err.count("\n") == 1 and "server-1-1" in err
     assert "server-1-0" in out and "leads term 2" in out
+
+
+def test_the_steps_of_a_change_have_its_number_and_other_events_have_none(tmp_path: Path) -> None:
+    first, second = (ShardConfig(num, (1,), {1: ("server-1-0",)}) for num in (1, 2))
+    puts = put_next_config(first, 0), put_current_config(first, 0), put_next_config(second, 1)
+    PeerBuilder(0, [command(index, 2, put) for index, put in enumerate(puts, 2)], 4, gid=0).write(tmp_path)
+    PeerBuilder(0, [noop(2, 2, 0), command(3, 2, Freeze(0, 2, 7, ()))], 3).write(tmp_path)
+    events = map(json.loads, run("timeline", "--json", tmp_path)[1].splitlines())
+    numbered = sorted((event["num"], event["kind"]) for event in events if "num" in event)
+    assert numbered == [(1, "config"), (1, "in-force"), (2, "config"), (2, "move"), (2, "unfinished")]
 
 
 def test_a_damaged_entry_is_told_and_the_rest_of_its_peer_is_shown(tmp_path: Path) -> None:
