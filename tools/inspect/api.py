@@ -126,6 +126,8 @@ class Event:
     cause: str | None = None
     """Of an election: ``"timeout"``, ``"dead-leader"``, ``"hand-over"`` or ``"start"``. Of a leader that steps down or
     is deposed: ``"paused"``, ``"no-majority"`` or ``"cut-off"``. None if the journal does not say."""
+    num: int | None = None
+    """Of a step in a change of the configuration, such as its post or a move: the number of that change."""
 
 
 @dataclass(frozen=True)
