@@ -5,7 +5,7 @@
     Disks         its peers, its configurations, each `ConfigChange` with its `ShardMove`s, its timeline of `Event`s,
                   the `Verdict` with its `Finding`s, and the `LostWrites`, each a `LostWrite`
     Listing       a tuple of results that also says what it may lack
-    Peer          its log as `Entry`s with their `Operation`s, its `State` at an index, and each `Start`
+    Peer          its `Entries`, each an `Entry` with `Operation`s, its `State` at an index, and each `Start`
     cluster_state the `ClusterState` at a point in time, or in a backup
     DiskError     something cannot be read
 
@@ -16,7 +16,7 @@ block. In Trio, use `trio.to_thread.run_sync` if other tasks must go on meanwhil
 from __future__ import annotations
 
 from shardkv.tools.inspect.api import ClusterState, Disks, Event, Listing, Verdict, cluster_state, open
-from shardkv.tools.inspect.api_peer import DiskError, Entry, Operation, Peer, State
+from shardkv.tools.inspect.api_peer import DiskError, Entries, Entry, Operation, Peer, State
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.lost_writes.search import LostWrite, LostWrites
 from shardkv.tools.inspect.messages.configs import ConfigChange, ShardMove
@@ -27,6 +27,7 @@ __all__ = [
     "ConfigChange",
     "DiskError",
     "Disks",
+    "Entries",
     "Entry",
     "Event",
     "Finding",

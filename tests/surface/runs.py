@@ -248,15 +248,15 @@ def _accidents(run: Runner) -> None:
     for name in ("killed-in-a-move", "partitioned-leader", "flipped-bit"):
         run(f"story {name} {name} --json")
     peer = "killed-in-a-move/server-1-0"
-    key = next(row["key"] for row in run(f"inspect scan {peer} --through-log --json") if "key" in row)
+    key = next(row["key"] for row in run(f"inspect scan {peer} --json") if "key" in row)
     for line in (
         f"info {peer}",
-        f"get {peer} {key} --through-log",
+        f"get {peer} {key} --snapshot",
         f"history {peer} {key}",
         f"history killed-in-a-move {key}",
         "history killed-in-a-move",
         f"log {peer} --outcomes",
-        f"sessions {peer} --through-log",
+        f"sessions {peer}",
     ):
         run(f"inspect {line} --json")
     run(f"inspect get {peer} none-such --json", "the key is not found")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -32,9 +34,9 @@ class Last(SimpleMachine):
         return b"ok"
 
 
-def write_group(folder: Path, gid: int) -> Path:
+def write_group(folder: Path, gid: int, machine: type[Last] = Last) -> Path:
     async def body(world):
-        group = SimGroup(world, gid, 3, Last)
+        group = SimGroup(world, gid, 3, machine)
         group.start()
         for command in COMMANDS:
             await group.client().call(command)
@@ -77,12 +79,36 @@ def test_a_peer_without_its_state_is_known_by_the_others(group: Path, tmp_path: 
     assert command_names(peer) == ["custom"] * len(COMMANDS)
 
 
+def test_the_verdict_on_a_lost_majority_names_no_controllers(group: Path, tmp_path: Path) -> None:
+    for log in sorted(shutil.copytree(group, tmp_path / "copy").glob("server-*/log"))[:2]:
+        shutil.rmtree(log)
+    code, out, _ = run(tmp_path / "copy")
+    assert code == 1 and "log/ is missing" in out and not re.search("controllers|ctrl renew", out), out
+
+
 def test_python_gets_the_bytes_of_its_commands(group: Path) -> None:
     opened = disks.open(group)
     operations = [one for entry in opened.peers[first_peer(group).name].entries() for one in entry.operations]
     assert [(one.command, one.keys, one.data) for one in operations] == [("custom", (), data) for data in COMMANDS]
     with pytest.raises(disks.DiskError, match="no controller"):
         opened.configurations()
+
+
+def test_a_healthy_group_is_fine_and_has_no_configuration(group: Path) -> None:
+    for words in ([], ["verify"], ["timeline"], ["diff"]):
+        code, out, err = run(*words, group)
+        assert code == 0 and not re.search("controller|configuration|shard ", out + err), (words, out, err)
+
+
+def test_the_verdict_finds_states_that_differ(tmp_path: Path) -> None:
+    counter = itertools.count()
+
+    class Unsteady(Last):
+        def execute(self, txn, command):
+            return super().execute(txn, b"%d" % next(counter))
+
+    verdict = disks.open(write_group(tmp_path, 1, Unsteady)).verdict()
+    assert verdict.result == "faulty" and any("different states" in one.text for one in verdict.findings)
 
 
 def test_the_page_shows_neither_controllers_nor_keys(group: Path, tmp_path: Path) -> None:

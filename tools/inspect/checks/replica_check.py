@@ -320,8 +320,7 @@ def _diverged_state_findings(group: ReplicaGroup) -> Iterator[Finding]:
     """Report undamaged peers that have applied the same entries, and have different states."""
     states: dict[LogId, dict[str, list[PeerLog]]] = {}
     for log in group.logs:
-        # An unusable state has no position, and that of a user's own state machine has no hash here.
-        # Damage has its own finding, and would explain a difference.
+        # An unusable state has no position. Damage has its own finding, and would explain a difference.
         if log.facts.applied and log.facts.state_hash and not log.disk.damage:
             states.setdefault(log.facts.applied, {}).setdefault(log.facts.state_hash, []).append(log)
     for at, by_hash in states.items():

@@ -35,7 +35,9 @@ def excuse_if_maybe_new(fault: Finding, groups: Mapping[int, ReplicaGroup], know
         if complete not in (["log"], ["state"]) or os.access(path / "state" / OWNER_FILE, os.F_OK):
             return fault
         info = ask_or_empty("info", path)
-        if not info or info["boot"] or (info["last"] or info["applied"]) > [1, 1]:  # a new log has at most entry 1:1
+        # Without its log, a peer with a user's own state machine shows no position.
+        position = info.get("last") or info.get("applied")
+        if not position or info["boot"] or position > [1, 1]:  # a new log has at most entry 1:1
             return fault
         if info["mode"] == "recovering":  # its group has accepted this disk, and given up any earlier one
             return maybe_new

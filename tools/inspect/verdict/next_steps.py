@@ -42,6 +42,9 @@ def add_next_steps(
 
     A step that is due is a fault, and any other step is a note. `disks` includes the disks of retired groups.
     """
+    if any(group.has_custom_machine for group in members.groups.values()):
+        # All advice is for the operator of a key/value cluster. Only its test runs a user's own state machine.
+        return [replace(one, advice="") if one.severity == "fault" else one for one in earlier]
     now = _cluster_situation(disks, scope, members, known, earlier)
     steps = [
         Finding("fault" if step.is_due else "note", "unfinished", WHOLE_CLUSTER_PLACE, step.text, advice=step.advice)

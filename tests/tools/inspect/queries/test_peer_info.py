@@ -148,11 +148,11 @@ def test_a_users_own_state_is_not_checked_but_damage_to_it_is_found(tmp_path: Pa
 
     peer = simulate(body)
     with read_in_process():
-        assert verdict() == ("partial", ["not-compared"])
+        assert verdict() == ("fine", ["not-compared"])
         assert [run(*words)[0] for words in (["info", peer], ["scan", peer], [tmp_path, "--html", tmp_path / "p"])] == [
             0,
             3,
-            3,
+            0,
         ]
         file = peer / "state" / "data.mdb"
         good = file.read_bytes()
