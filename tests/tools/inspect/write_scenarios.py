@@ -29,10 +29,10 @@ def run_write_scenario(folder: Path, story, *, replicas: int = 1, seed: int = 1)
     return folder
 
 
-def listed_runs(*arguments: object) -> tuple[list[dict], dict]:
+def listed_runs(*arguments: object, code: int = 0) -> tuple[list[dict], dict]:
     with read_in_process():
-        code, out, said = run("history", *arguments, "--json")
-    assert code == 0, said
+        found, out, said = run("history", *arguments, "--json")
+    assert found == code, said
     *runs, end = map(json.loads, out.splitlines())
     return runs, end
 

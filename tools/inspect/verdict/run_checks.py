@@ -109,8 +109,9 @@ def _run_checks(inputs: _CheckInputs) -> list[Finding]:
     for group in inputs.groups:
         findings = revise_rollback_advice(group, findings)
         count, findings = len(findings), peer_check.with_hot_copy_note(group, inputs.event_logs, findings)
-        # If so many disks may be old that a write can be lost, a note is not enough.
-        if len(findings) > count and any(maybe_old_doubts(group, inputs.event_logs)):
+        # If so many disks may be old that a write can be lost, a note is not enough. Beside a proven rollback it is.
+        is_proven = any(one.kind == "rolled-back" for one in findings)
+        if len(findings) > count and not is_proven and any(maybe_old_doubts(group, inputs.event_logs)):
             findings[-1] = replace(findings[-1], severity="unchecked")
 
     # 4. Describe the state of the cluster. `_unchecked_notes` must know whether anything is wrong so far.
@@ -335,9 +336,9 @@ def _inspected_peer(disk: InspectedDisk, inputs: _CheckInputs) -> InspectedPeer:
 # --- for diff and verify ----------------------------------------------------------------------------------------------
 
 
-def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding], list[str]]:
-    """Read the peers of one group at `places`. Return the group, the faults between its peers that can be found without
-    comparing every record, and a sentence if they may be old copies."""
+def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
+    """Read the peers of one group at `places`. Return the group, and the faults between its peers that can be found
+    without comparing every record."""
     event_logs = {place: read_event_log(place) for place in places}
     disks = read_disk_facts(places)
     event_logs = drop_false_stale_starts(event_logs, disks)
@@ -349,7 +350,7 @@ def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding], 
     rollbacks = [
         fault for fault in _event_log_findings(disks, [group], event_logs, faults) if fault.kind == "rolled-back"
     ]
-    return group, faults + rollbacks, [doubt.sentence for doubt in maybe_old_doubts(group, event_logs)]
+    return group, faults + rollbacks
 
 
 def verify_places(

@@ -209,6 +209,12 @@ def test_a_majority_settles_everything_but_what_each_peer_did(folders: Path, tmp
         assert run("diff", folder / "server-2-1", folder / "server-2-2")[0] == 0
 
 
+def test_logs_that_agree_are_in_doubt_if_the_other_groups_show_that_they_are_old(folders: Path) -> None:
+    with read_in_process():
+        code, out, _ = run("diff", folders / "old-group", "--group", 2)
+    assert code == 3 and "no difference" in out and OLD in out
+
+
 def test_the_controllers_alone_cannot_say_that_a_key_has_no_history(folders: Path, tmp_path: Path) -> None:
     folder = copy_without(folders / "healthy", tmp_path, "server-[12]-?")
     with read_in_process():

@@ -30,9 +30,11 @@ def folder(tmp_path: Path):
         yield tmp_path
 
 
-def stats(*words: object, code: int = 0) -> dict:
-    found = run("log", *words, "--stats", "--json")
-    assert found[0] == code, found
+def stats(place: Path, *words: object, code: int = 0) -> dict:
+    found = run("log", place, *words, "--stats", "--json")
+    # These folders have no controller, so other groups may be missing.
+    is_doubted = not place.name.startswith("server-")
+    assert found[0] == (code or 3 * is_doubted), found
     return json.loads(found[1])
 
 

@@ -177,7 +177,7 @@ def test_the_list_says_what_it_lacks(accidents, tmp_path) -> None:
     assert not any(one["whole"] for one in runs)
     assert "group 1: the list is complete only after" in text(folder)
     shutil.rmtree(folder / "server-1-0")
-    assert listed_runs(folder)[1]["complete"][0] == {"gid": 1, "after_ms": None}
+    assert listed_runs(folder, code=3)[1]["complete"][0] == {"gid": 1, "after_ms": None}
     assert "group 1: the list is NOT complete" in text(folder)
 
 
@@ -248,7 +248,9 @@ def test_no_mass_write_is_whole_without_controllers_that_know_all_groups(tmp_pat
         await trio.sleep(5)  # after a flush, the states know the number of shards
 
     def deleted() -> set[tuple[bool, bool]]:
-        found = (one for key in USERS[:4] for one in mass_writes(folder, key) if one["kind"] == "delete")
+        # The exit code depends on whether the key's own shard has moved.
+        ends = (json.loads(text(folder, key, "--json").splitlines()[-1]) for key in USERS[:4])
+        found = (one for end in ends for one in end["mass_writes"] if one["kind"] == "delete")
         return {(one["keys"] == len(USERS), one["whole"]) for one in found}
 
     folder = run_write_scenario(tmp_path / "new", story)
@@ -258,7 +260,7 @@ def test_no_mass_write_is_whole_without_controllers_that_know_all_groups(tmp_pat
     assert deleted() == {(False, False)}
     shutil.copytree(tmp_path / "old" / "server-0-0", folder / "server-0-0")
     assert deleted() == {(False, False)}
-    assert "do not know change 2" in listed_runs(folder)[1]["limits"][-1]
+    assert "do not know change 2" in listed_runs(folder, code=3)[1]["limits"][-1]
 
 
 def test_a_key_replays_the_runs_only_if_it_may_be_part_of_a_mass_write(tmp_path, monkeypatch) -> None:
@@ -384,7 +386,7 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
     failed = []
     folder = run_write_scenario(tmp_path, story, replicas=3)
     monkeypatch.setattr("shardkv.tools.inspect.history.write_runs.ask", ask)
-    runs, _ = listed_runs(folder)
+    runs, _ = listed_runs(folder, code=0 if others_answer else 3)
     assert failed and totals(runs) == [10, 0, 0]
 
 

@@ -170,14 +170,16 @@ def test_one_machine_has_writes_that_it_does_not_know_to_be_committed(played, qu
     assert scan(*places, "--at", played.before) == (0, {A: "old", B: "old"}, "")
     code, rows, said = scan(*places, "--at", "end")
     assert (code, rows) == (3, {A: "old", B: "old"}) and "were left out" in said
-    said = back_up(tmp_path / "backup", places).stderr
+    said = back_up(tmp_path / "backup", places, "--accept-loss").stderr
     assert "applied 1 entry not known" in said and "may be on the other disks" in said and "backup: kept\n" in said
     assert scan(tmp_path / "backup") == (0, {A: "new", B: "new"}, "")
 
 
 def test_a_disk_that_lags_behind_a_move_loses_no_shard(played, quick, tmp_path):
     """Both disks serve shard 1, and neither has shard 0."""
-    said = back_up(tmp_path / "backup", [played.late / "server-1-0", played.early / "server-2-0"]).stderr
+    said = back_up(
+        tmp_path / "backup", [played.late / "server-1-0", played.early / "server-2-0"], "--accept-loss"
+    ).stderr
     assert "group 2: only 1 of 3" in said and scan(tmp_path / "backup")[1] == {A: "old", B: "new"}
     mixed = played.late / "server-0-0", played.early / "server-2-0", *played.early.glob("server-1-*")
     assert "group 2: only 1 of 3" in scan(*mixed, "--at", "end", "--shard", "0")[2]
@@ -271,7 +273,7 @@ def test_relative_and_local_times_and_the_bounds_of_a_range(monkeypatch):
 def test_the_disks_of_one_machine_are_restored_without_any_other_file(used_disks, tmp_path):
     for gid in range(3):
         shutil.copytree(used_disks.folder / f"server-{gid}-2", tmp_path / "machine" / f"volume{gid}")
-    assert back_up(tmp_path / "backup", [tmp_path / "machine"]).exit_code == 0
+    assert back_up(tmp_path / "backup", [tmp_path / "machine"], "--accept-loss").exit_code == 0
     assert call("restore", tmp_path / "backup", "--folder", tmp_path / "store").exit_code == 0
     rows = map(json.loads, call("scan", "--json", "--dir", tmp_path / "store").stdout.splitlines())
     assert {row["key"]: (row["value"].encode(), row["version"]) for row in rows} == used_disks.values

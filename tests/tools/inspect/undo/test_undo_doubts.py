@@ -109,7 +109,7 @@ def test_a_replaced_disk_is_a_doubt_only_where_a_write_that_its_group_lacks_coun
 def test_a_replaced_disk_with_other_entries_at_the_same_positions_is_named(tmp_path) -> None:
     ours, theirs = (write_fork_side(tmp_path, key, compacts=True, later_puts=0) for key in ("{order}a", "{order}b"))
     shutil.copytree(theirs / "server-2-1", ours / OLD)
-    assert "holds writes that group 2 lacks" in listed_runs(ours, "{order}b")[1]["limits"][0]
+    assert "holds writes that group 2 lacks" in listed_runs(ours, "{order}b", code=3)[1]["limits"][0]
     assert listed_runs(ours, "order")[1]["limits"] == []
 
 

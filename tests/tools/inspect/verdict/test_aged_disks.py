@@ -60,15 +60,14 @@ def test_a_journal_that_has_room_left_is_not_called_trimmed(tmp_path: Path) -> N
 
 
 @pytest.mark.medium
-def test_the_timeline_and_info_say_that_a_journal_is_trimmed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_timeline_and_info_say_that_a_journal_is_trimmed(tmp_path: Path) -> None:
     write_restarted_peer(tmp_path, MAX_JOURNAL_LINES + 2000)
     code, _, err = run("timeline", tmp_path)
     assert code == 0 and TRIMMED in err
     assert "trimmed" not in run("timeline", tmp_path, "--group", 0)[2]
     assert "trimmed" not in run("timeline", tmp_path, "--since", format_time(NOON_MS + 2_000_001) + " UTC")[2]
     assert "its disk records the last 5 of 7 starts" in run("info", tmp_path / "server-1-0")[1]
-    disks.open(tmp_path).timeline()
-    assert TRIMMED in caplog.text
+    assert any(TRIMMED in note for note in disks.open(tmp_path).timeline().notes)
 
 
 @pytest.mark.medium

@@ -46,7 +46,7 @@ def write_six_peers(folder: Path, journal: list[JournalRecord], *events: dict[st
     [
         ([START, STOP], SECOND_RUN, (), "FAULT  all 6 peers went back in time", 6),
         ([START, journal_record(200, "start", 2, boot=2)], [*SECOND_RUN, start_event(201, 2)], (), "FAULT  all 6", 2),
-        ([START], [], (), "note  all 6 peers may have gone back in time", 2),
+        ([START], [], (), "NOT CHECKED  all 6 peers may have gone back in time", 2),
         ([START], [], ("server-0-1", "server-1-0"), "FAULT  server-0-1 and server-1-0 went back in time", 4),
     ],
     ids=["cold copies", "started on them", "snapshots", "snapshots from before a hand-over"],
@@ -85,7 +85,7 @@ def test_the_brief_verdict_keeps_an_outage_that_has_not_ended(tmp_path: Path) ->
     lasting = Incident("outage", "Group 1 is down now", "", (1,), ongoing=True)
     verdict = replace(judge([tmp_path]), incidents=(over, lasting))
     lines = list(verdict_lines(verdict, "shardkv inspect DIR --html FILE"))
-    assert "note  all 6 peers may have gone back in time" in lines
+    assert "NOT CHECKED  all 6 peers may have gone back in time" in lines
     assert [line for line in lines if line.startswith("incident")] == ["incident  Group 1 is down now"]
 
 
