@@ -16,7 +16,7 @@ from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
 from shardkv.tools.inspect.incidents.correlated_stops import cluster_shutdowns, correlated_crashes
-from shardkv.tools.inspect.incidents.journal_index import GroupJournals, group_title, known_time_or_none, wall_clocks
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, known_time_or_none, wall_clocks
 from shardkv.tools.inspect.incidents.outages import cluster_state, find_outages
 from shardkv.tools.inspect.text.formatting import format_duration
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
@@ -145,7 +145,7 @@ def _disk_full_incidents(group: GroupJournals) -> Iterator[Incident]:
         elif since_ms:
             until_ms = known_time_or_none(time_ms)
             lasted = f" for {format_duration(until_ms - since_ms)}" if until_ms else ""
-            title = f"{group_title(group.gid)} had no disk space for puts{lasted}"
+            title = f"{group.title} had no disk space for puts{lasted}"
             text = f"{join_words(names)} ran short of space. A group then refuses puts, but still accepts deletes."
             times = since_ms, until_ms, since_ms, until_ms
             yield Incident("no-space", title, text, (group.gid,), names, *times, until_ms is None, advice=advice)

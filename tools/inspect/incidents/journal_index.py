@@ -68,6 +68,7 @@ class GroupJournals:
         for line in run.lines:
             time_ms, name, number, peer = line.time_ms, line.name, line.term, line.peer
             term = self.terms[number]
+            term.heartbeat_ms = max(term.heartbeat_ms, run.leader_seen_ms(line))
             if led is not None:
                 led.lines.append(line)
                 if name == "follow" or number > led.lines[0].term:
@@ -78,14 +79,10 @@ class GroupJournals:
             elif line.names_leader:
                 term.leader = peer
                 term.followed.setdefault(me, time_ms)
-                # The message may have waited in a socket, but no socket is older than its process.
-                term.heartbeat_ms = max(term.heartbeat_ms, run.lines[0].time_ms)
             elif name in ("candidate", "vote"):
                 term.votes.append((me if name == "candidate" else peer, time_ms))
             elif isinstance(line.fact, ElectionCause):
                 term.causes[me] = line.fact
-            elif isinstance(line.fact, HeartbeatSent):
-                term.heartbeat_ms = max(term.heartbeat_ms, min(line.fact.sent_ms, time_ms))
             elif isinstance(line.fact, HeartbeatAnswered):
                 term.answers[peer] = line.fact.sent_ms
 
@@ -93,6 +90,11 @@ class GroupJournals:
     def clocks(self) -> WallClocks:
         """What this group's journals record of its peers' wall clocks."""
         return wall_clocks([self])
+
+    @property
+    def title(self) -> str:
+        """The words "Group N" or "The controllers", to begin a sentence."""
+        return "The controllers" if self.group.is_controllers else f"Group {self.gid}"
 
     def latest_runs(self, time_ms: float) -> list[PeerRun]:
         """Return each disk's latest run at a time."""
@@ -139,8 +141,3 @@ def ends_leaderless(run: PeerRun) -> bool:
 def known_time_or_none(time_ms: float) -> int | None:
     """Return a time, or None in place of 0 or infinity."""
     return int(time_ms) if 0 < time_ms < inf else None
-
-
-def group_title(gid: int) -> str:
-    """Return "Group N", or "The controllers" for group 0, to begin a sentence."""
-    return f"Group {gid}" if gid else "The controllers"

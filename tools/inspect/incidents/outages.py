@@ -19,7 +19,6 @@ from shardkv.tools.inspect.incidents.crash_causes import crash_cause
 from shardkv.tools.inspect.incidents.journal_index import (
     GroupJournals,
     ends_leaderless,
-    group_title,
     known_time_or_none,
 )
 from shardkv.tools.inspect.messages.journal import Asked
@@ -199,7 +198,7 @@ def _crashes_began_ms(group: GroupJournals, gap: CommitGap, down: Sequence[PeerR
 
 
 def _group_was_phrase(group: GroupJournals) -> str:
-    return f"{group_title(group.gid)} {'was' if group.gid else 'were'}"
+    return f"{group.title} {'were' if group.group.is_controllers else 'was'}"
 
 
 def _describe_down_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
@@ -208,7 +207,7 @@ def _describe_down_peers(group: GroupJournals, down: Sequence[PeerRun]) -> str:
         "crashed or got killed": _disk_names(run for run in down if run.has_crashed and not run.error),
         "got stopped": _disk_names(run for run in down if run.has_stopped),
     }
-    impact = "the group could take no write" if group.gid else "the configuration could not change"
+    impact = "the configuration could not change" if group.group.is_controllers else "the group could take no write"
     sentences = [f"{join_words(names)} {fate}." for fate, names in fates.items() if names]
     return " ".join([*sentences, f"No leader had a majority, so {impact}."])
 
@@ -336,7 +335,7 @@ def _ongoing_outage(
     # The group still worked when a majority stored its last entry.
     entry_times = sorted((log.facts.last_ms for log in group.voters), reverse=True)
     served_ms = next(iter(entry_times[group.group.size // 2 :]), 0)
-    title = f"{group_title(group.gid)} {'is' if group.gid else 'are'} down now"
+    title = f"{group.title} {'are' if group.group.is_controllers else 'is'} down now"
     return Incident(
         "outage",
         title if state == "running" else f"{_group_was_phrase(group)} down when the test ended",

@@ -134,6 +134,15 @@ class PeerRun:
         """The text of the error that ended the run, or "" if it did not end with an error."""
         return self.known_end.text if self.known_end and self.ending == "error" else ""
 
+    def leader_seen_ms(self, line: JournalLine) -> int:
+        """Return the time at which, by this `line` of the run, the leader of the line's term still ran, or 0."""
+        if isinstance(line.fact, HeartbeatSent):
+            # The group's time may be ahead of the wall clocks, but no heartbeat arrives before it is sent.
+            return min(line.fact.sent_ms, line.time_ms)
+        # The leader's message may have waited in a socket, but no socket is older than its process. The line's own time
+        # is the earlier one only if the clock was set back.
+        return min(self.started_ms, line.time_ms) if line.names_leader and self.lines[0].name == "start" else 0
+
 
 class StrayError(NamedTuple):
     """A logged error that does not end any run in the journals.
@@ -255,23 +264,19 @@ class _LifeEvidence:
         for disk in disks:
             for term, time_ms in disk.entry_times.items():
                 self._led_until[term] = max(self._led_until[term], time_ms)
-            self._read_journal(disk)
+            for run in _split_at_starts(disk):
+                self._read_run(run)
 
-    def _read_journal(self, disk: DiskRunEvidence) -> None:
-        """Collect the evidence in the journal of `disk` about when other peers were alive or gone."""
-        followed = None
-        started_ms = 0
-        for line in disk.journal:
-            time_ms, boot, name, term, peer = line.time_ms, line.boot, line.name, line.term, line.peer
-            if name == "start":
-                started_ms = time_ms
-            elif line.names_leader:
-                followed = boot, term
-                # The leader's message may have waited in a socket, but no socket is older than its process.
-                # The line's own time is the earlier one only if the clock was set back.
-                self._led_until[term] = max(self._led_until[term], min(started_ms, time_ms))
+    def _read_run(self, run: PeerRun) -> None:
+        """Collect the evidence in the lines of `run` about when other peers were alive or gone."""
+        disk, followed_term = run.disk, None
+        for line in run.lines:
+            time_ms, name, term, peer = line.time_ms, line.name, line.term, line.peer
+            self._led_until[term] = max(self._led_until[term], run.leader_seen_ms(line))
+            if line.names_leader:
+                followed_term = term
             # It has given up on a leader only if it followed one in this run: a restart says nothing of the leader.
-            elif name == "pre-candidate" and followed == (boot, term):
+            elif name == "pre-candidate" and followed_term == term:
                 self._given_up[term] = min(self._given_up.get(term, time_ms), time_ms)
             elif name == PEER_UNREACHABLE_LINE:
                 self._failed_dials[peer].append(MissedContact(time_ms, f"{disk.name} could not reach it"))
@@ -280,8 +285,6 @@ class _LifeEvidence:
             elif line.fact in (ElectionCause.DEAD_LEADER, ElectionCause.TIMEOUT) and peer != disk.peer:
                 self._successions[peer].append(MissedContact(time_ms, f"{disk.name} began an election to succeed it"))
             elif isinstance(line.fact, HeartbeatSent):
-                # The group's time may be ahead of the wall clocks, but no heartbeat arrives before it is sent.
-                self._led_until[term] = max(self._led_until[term], min(line.fact.sent_ms, time_ms))
                 self._heartbeats_from = min(self._heartbeats_from, term)
             elif isinstance(line.fact, HeartbeatAnswered):
                 self._answers[peer, line.fact.incarnation].append((time_ms, line.fact.sent_ms))

@@ -184,13 +184,24 @@ def test_an_outage_that_still_lasts_is_listed_if_the_running_peers_prove_it(tmp_
 
 
 def outages_while(folder, journals, running):
-    scope = discover_peers([write_group(folder, (), journals)])
+    return outages_on_disks(write_group(folder, (), journals), running)
+
+
+def outages_on_disks(folder, running, **facts):
+    scope = discover_peers([folder])
     disks = read_disk_facts(scope.places)
     for peer in running:
-        disks[peer].facts = replace(disks[peer].facts, running=True)
+        disks[peer].facts = replace(disks[peer].facts, running=True, **facts)
     members = classify_disks(disks, scope)
     incidents = collect_incidents(members, None, [], process_runs_by_disk_path(disks, members, {}))
     return [one for one in incidents if one.kind == "outage"]
+
+
+@pytest.mark.parametrize(("is_own", "title"), [(False, "The controllers are down now"), (True, "Group 0 is down now")])
+def test_a_group_0_with_a_users_state_machine_is_not_called_the_controllers(tmp_path, is_own, title):
+    for peer, journal in enumerate([DESERTED, FOLLOWS, FOLLOWS]):
+        PeerBuilder(peer, gid=0, journal=journal).write(tmp_path)
+    assert [one.title for one in outages_on_disks(tmp_path, [0, 1, 2], own_machine=is_own)] == [title]
 
 
 def test_a_lasting_outage_gets_no_date_that_a_clock_showed_twice(tmp_path):

@@ -172,7 +172,7 @@ def check_run(history, run, own):
 
 def check_configurations(history, found):
     for kind in ("config", "in-force"):
-        listed = [(int(event.text.split()[1]), event.time_ms) for event in found if event.kind == kind]
+        listed = [(event.num, event.time_ms) for event in found if event.kind == kind]
         assert [num for num, _ in listed] == [1, *history.changes]
         for num, time_ms in listed[1:]:
             assert history.changes[num][0] - SLACK_MS <= time_ms <= history.changes[num][1] + SLACK_MS
@@ -304,6 +304,6 @@ def test_the_comparison_fails_without_the_old_journals_or_without_the_evidence_o
         patch.setattr(merge_events, "_disks_by_raft_group", apart)
         with pytest.raises(AssertionError, match="an election is listed twice"):
             compare(history)
-    monkeypatch.setattr(_LifeEvidence, "_read_journal", lambda self, disk: None)
+    monkeypatch.setattr(_LifeEvidence, "_read_run", lambda self, run: None)
     with pytest.raises(AssertionError, match="a crash is listed too early"):
         compare(history)
