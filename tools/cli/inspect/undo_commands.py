@@ -98,11 +98,11 @@ def undo(
     all runs of an accident at once: each of their keys is saved as it was before their first write to it. A key is left
     out, and named, if another write has changed it since, if the runs created it, or if its old value has expired. A
     run from the Redis port, or without a session, may be the work of several programs with one token. The undo then
-    says so in its limits, and exits with 1 unless you narrow it with --since, --until or --prefix.
+    says so in its limits: narrow it with --since, --until or --prefix.
 
     The load restores a key only if it is still as the runs left it, so its writers need no pause. Exit code 1 if the
-    undo may be incomplete. Exit code 3 if nothing was saved: the disks cannot prove the old values, or an incomplete or
-    empty undo would replace an older file.
+    undo may be incomplete, the disks may be old, or a group's clock was wrong at --since or --until. Exit code 3 if
+    nothing was saved: the disks cannot prove the old values, or such an undo or an empty one would replace an older file.
 
     \b
     Example: shardkv inspect undo shardkv-data delete-49cb75d3b2adbea1-1769860800250+12 --output undo.jsonl
@@ -142,7 +142,7 @@ def undo(
         if found.other_parts:  # they may be good writes, so they are neither a gap nor a limit
             click.echo(f"-- {describe_related_runs(found.other_parts)}", err=as_json)
             click.echo(_undo_command_with_related_runs(found, request, directory, shards, output), err=as_json)
-    sys.exit(EXIT_NEGATIVE if found.is_doubted else 0)
+    sys.exit(EXIT_NEGATIVE if found.gaps else 0)
 
 
 def _undo_command_with_related_runs(

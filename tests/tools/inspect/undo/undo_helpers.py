@@ -39,10 +39,9 @@ def undo_output(*arguments: object, code: int = 0) -> str:
     return out if code < 2 else error
 
 
-def undone(*arguments: object, code: int = 0, is_shared: bool = False) -> Undone:
+def undone(*arguments: object, code: int = 0) -> Undone:
     FILE.unlink(missing_ok=True)
-    out = undo_output(*arguments, "--output", FILE, "--json", code=code or int(is_shared))
-    *keys, end = map(json.loads, out.splitlines())
+    *keys, end = map(json.loads, undo_output(*arguments, "--output", FILE, "--json", code=code).splitlines())
     assert end["complete"] == (code == 0)
     return Undone(list(map(parse_row, FILE.read_text().splitlines())), {row.get("key"): row for row in keys}, end)
 

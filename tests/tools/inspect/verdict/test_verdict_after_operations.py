@@ -14,6 +14,7 @@ from shardkv.tools.inspect.lost_writes.search import lost_writes
 from shardkv.tools.inspect.report.verdict_text import headline, verdict_lines
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 from shardkv.tools.inspect.verdict.run_checks import judge
+from tests.tools.inspect.helpers import run
 from tests.tools.inspect.verdict.simulated_operator import OPERATIONS, GroundTruth, run_operator_case
 
 pytestmark = [pytest.mark.virtual, pytest.mark.usefixtures("reads_in_process")]
@@ -60,6 +61,15 @@ def check(folder: Path, truth: GroundTruth) -> Counter[str]:
 @pytest.mark.parametrize("seed", [0, 16, 20, 50, 157])
 def test_a_few_operations(seed: int, tmp_path: Path) -> None:
     check(tmp_path / "case", run_operator_case(seed, tmp_path / "case"))
+
+
+@pytest.mark.slow
+def test_a_group_that_was_given_up_is_not_missed(tmp_path: Path) -> None:
+    run_operator_case(5, folder := tmp_path / "case", ("recover",))
+    (note,) = (one for one in judge([folder]).findings if one.kind == "given-up")
+    for place in sorted(folder.glob(f"server-{note.place.split()[1]}-?"))[1:]:
+        shutil.rmtree(place)
+    assert [run(verb, folder)[0] for verb in ("verdict", "history", "timeline")] == [0, 0, 0]
 
 
 @pytest.mark.slow
