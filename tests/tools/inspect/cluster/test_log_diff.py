@@ -155,7 +155,7 @@ def test_a_group_is_chosen_from_a_clusters_directory(tmp_path: Path) -> None:
     for peer in (PeerBuilder(0, OLD, 9), PeerBuilder(1, OLD, 9), PeerBuilder(0, gid=2), PeerBuilder(1, gid=2)):
         peer.write(tmp_path)
     code, out, _ = run("diff", "--group", 1, tmp_path)
-    assert code == 0 and "1..9" in out and "no difference" in out
+    assert code == 3 and "1..9" in out and "no difference" in out and "not compared: server-1-2" in out
 
 
 def test_nothing_is_written(tmp_path: Path) -> None:
