@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from itertools import takewhile
@@ -176,17 +175,12 @@ def test_python_and_the_page_have_the_same_history(played, caplog: pytest.LogCap
         past = [list(peer.entries(1, peer.last)), peer.state(5), values, page]
         return [*past, opened.configurations(), peer.starts(), peer.state(), list(lost.writes), lost.limits]
 
-    def warns(call: Callable[[], object]) -> bool:
-        caplog.clear()
-        call()
-        return "are compacted" in caplog.text
-
     assert answers("before") == answers("after") == answers("one") and not caplog.text
     after, one, none = (disks.open(folder / name) for name in ("after", "one", "none"))
     assert not after.peers["server-1-1"].entries(1).limits
     assert not list(after.peers["server-1-1"].entries()), "by default only the log"
     assert {opened.verdict().result for opened in (disks.open(folder / "before"), after, one, none)} == {"fine"}
-    assert not warns(after.verdict) and warns(one.verdict) and warns(none.verdict)
+    assert ["are compacted" in str(opened.verdict().notes) for opened in (after, one, none)] == [False, True, True]
     assert none.configurations() == after.configurations()
     for peer in (one.peers["server-1-0"], none.peers["server-1-1"]):
         assert "are compacted" in peer.entries(1).limits[0] and not peer.entries().limits

@@ -56,7 +56,7 @@ def test_a_key_is_followed_from_group_to_group_whatever_the_clocks_say(tmp_path:
     for peer in range(2):
         PeerBuilder(peer, log(*there, *back), 9, gid=2).write(tmp_path)
         PeerBuilder(peer, log(*between, from_ms=NOON_MS - 3_600_000), 5).write(tmp_path)
-    rows, end = told(tmp_path, "k", "--shards", 1)
+    rows, end = told(tmp_path, "k", "--shards", 1, code=3)  # there is no controller
     assert " ".join(row["peer"][7] + row["command"] for row in rows) == (
         "2install 2put 2delete 2freeze 1install 1put 1freeze 2install 2put"
     )
@@ -97,8 +97,8 @@ def test_each_transaction_that_writes_the_key_names_its_version(tmp_path: Path) 
         p.Transact((), (p.ExpireStep(b"k", 60_000),)),
         p.Transact((), (p.GetStep(b"k"), p.SetStep(b"other", b""))),
     ]
-    PeerBuilder(0, log(p.Install(0, 1, NEW(1)), *transactions), 10).write(tmp_path)
-    rows, _ = told(tmp_path, "k", "--shards", 1)
+    directory = PeerBuilder(0, log(p.Install(0, 1, NEW(1)), *transactions), 10).write(tmp_path)
+    rows, _ = told(directory, "k", "--shards", 1)
     said = [row["outcome"]["text"] for row in rows[1:]]
     assert said == [
         "done, version 1",
@@ -116,7 +116,7 @@ def test_a_minority_of_the_disks_may_lack_the_newest_writes(tmp_path: Path) -> N
     behind = PeerBuilder(0, entries[:-1], 4).write(tmp_path)
     assert "-- last known, at index 4 of server-1-0: k: version 1" in run("history", behind, "k", "--shards", 1)[1]
     doubt = "the newest writes of group 1: only 1 of 3 voters were read"
-    assert doubt in told(tmp_path, "k", "--shards", 1)[1]["limits"]
+    assert doubt in told(tmp_path, "k", "--shards", 1, code=3)[1]["limits"]
     PeerBuilder(1, entries, 5).write(tmp_path)
     out = run("history", tmp_path, "k", "--shards", 1)[1]
     assert "-- last known, at index 5 of server-1-1: k: version 2" in out and "newest writes" not in out
@@ -125,7 +125,7 @@ def test_a_minority_of_the_disks_may_lack_the_newest_writes(tmp_path: Path) -> N
 @pytest.mark.medium
 def test_if_no_disk_serves_the_shard_any_minority_may_lack_its_arrival(tmp_path: Path) -> None:
     def limits() -> list[str]:
-        return told(tmp_path, "k", "--shards", 1)[1]["limits"]
+        return told(tmp_path, "k", "--shards", 1, code=3)[1]["limits"]
 
     PeerBuilder(0, log(), 2, gid=3).write(tmp_path)
     assert "the newest writes of group 3: only 1 of 3 voters were read" in limits()
@@ -137,14 +137,14 @@ def test_if_no_disk_serves_the_shard_any_minority_may_lack_its_arrival(tmp_path:
     for peer in range(3):
         PeerBuilder(peer, log(p.Install(0, 2, NEW(2))), 3, gid=2).write(tmp_path / "served")
     PeerBuilder(0, log(), 2, gid=3).write(tmp_path / "served")
-    assert not any("voters" in limit for limit in told(tmp_path / "served", "k", "--shards", 1)[1]["limits"])
+    assert not any("voters" in limit for limit in told(tmp_path / "served", "k", "--shards", 1, code=3)[1]["limits"])
 
 
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
     PeerBuilder(0, log(put_next_config(FIRST, 0), put_current_config(FIRST, 0)), 4, gid=0).write(tmp_path)
     for peer in range(2):
         PeerBuilder(peer, log(), 2, gid=9).write(tmp_path)
-    (limit,) = told(tmp_path, "k")[1]["limits"]
+    (limit,) = told(tmp_path, "k", code=3)[1]["limits"]
     gid = FIRST.shards[FIRST.shard_of("k")]
     assert limit == f"a configuration gives the shard to group {gid}, and none of its peers can be read here"
 
@@ -272,8 +272,8 @@ def test_only_the_key_that_expires_has_an_expiry(tmp_path: Path) -> None:
 def test_an_expiry_is_shown_if_an_operation_on_the_key_finds_it(tmp_path: Path) -> None:
     brief = p.Transact((), (p.SetStep(b"k", b"x", 50),))
     directory = PeerBuilder(0, log(brief, p.Put(b"k", b"y", 0), brief, p.Delete(b"k")), 6, gid=0).write(tmp_path)
-    for place in (directory, tmp_path):
-        rows, _ = told(place, "k")
+    for place, code in ((directory, 0), (tmp_path, 3)):
+        rows, _ = told(place, "k", code=code)
         assert " ".join(row["command"] for row in rows) == "transact expire put transact expire delete"
         assert rows[-1]["outcome"]["effect"] == "none"
 
@@ -287,7 +287,8 @@ def test_a_key_that_expires_in_a_move_expires_once(tmp_path: Path) -> None:
         _, summary, entries, _, _ = now.machine.read_shard(now.txn, 0, 2, b"", 1000)
     after = [p.InstallChunk(0, 2, b"", entries), p.Install(0, 2, p.ShardSummary(*summary))]
     target = PeerBuilder(0, log(*after), 4, gid=2).write(tmp_path)
-    found = [" ".join(row["command"] for row in told(place, "k", "--shards", 1)[0]) for place in (tmp_path, target)]
+    answers = (told(place, "k", "--shards", 1, code=code)[0] for place, code in ((tmp_path, 3), (target, 0)))
+    found = [" ".join(row["command"] for row in rows) for rows in answers]
     assert found == ["install transact expire freeze installchunk install", "installchunk install expire"]
 
 
@@ -357,7 +358,7 @@ def test_of_peers_whose_logs_begin_alike_the_one_that_knows_most_names_the_gap(b
     past = make_modelled_log(1)
     for peer in range(2):
         past.write(tmp_path, 23 if peer == better else 26, past.last, compact=22, peer=peer)
-    blind = [limit for limit in told(tmp_path, "never written")[1]["limits"] if "the state before" in limit]
+    blind = [limit for limit in told(tmp_path, "never written", code=3)[1]["limits"] if "the state before" in limit]
     assert [limit.partition(" the state")[0] for limit in blind] == [f"server-1-{better}: for entries 23..23"]
 
 
@@ -365,7 +366,7 @@ def test_what_one_peer_has_compacted_another_one_tells(tmp_path: Path) -> None:
     past = make_modelled_log(1)
     past.write(tmp_path, 26, past.last, compact=22)
     whole, _ = told(past.write(tmp_path, 26, past.last, peer=1), "a")
-    rows, end = told(tmp_path, "a")
+    rows, end = told(tmp_path, "a", code=3)
     assert [{**row, "peer": ""} for row in rows] == [{**row, "peer": ""} for row in whole] and len(end["limits"]) == 1
 
 

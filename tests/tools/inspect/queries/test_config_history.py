@@ -59,7 +59,7 @@ def controllers() -> list[Entry]:
 
 def history(*arguments: object, doubts: int = 0) -> list[dict[str, Any]]:
     code, out, err = run("config-history", "--json", *arguments)
-    assert (code, err.count("\n"), err.count("not known: ")) == (0, doubts, doubts)
+    assert (code, err.count("\n"), err.count("not known: ")) == (3 if doubts else 0, doubts, doubts)
     return [json.loads(line) for line in out.splitlines()]
 
 

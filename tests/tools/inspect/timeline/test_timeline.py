@@ -75,7 +75,7 @@ def cluster(folder: Path) -> list[Path]:
 
 def told(*arguments: object, doubts: int = 0) -> list[dict[str, Any]]:
     code, out, err = run("timeline", "--json", *arguments)
-    assert (code, err.count("\n"), err.count("not known: ")) == (0, doubts, doubts)
+    assert (code, err.count("\n"), err.count("not known: ")) == (3 if doubts else 0, doubts, doubts)
     return [json.loads(line) for line in out.splitlines()]
 
 
@@ -220,7 +220,7 @@ def test_the_steps_of_an_election_within_one_millisecond_are_in_the_order_of_the
         [journal_record(9, "vote", 2, 1), journal_record(9, "follow", 2, 1)],
         [journal_record(9, "candidate", 2), journal_record(9, "leader", 2, 1)],
     )
-    kinds = [one["kind"] for one in told(tmp_path, doubts=2) if one["term"] == 2]
+    kinds = [one["kind"] for one in told(tmp_path, doubts=3) if one["term"] == 2]
     assert kinds == ["candidate", "vote", "leader", "follow", "crash", "crash"]
 
 
