@@ -8,6 +8,8 @@ from math import inf
 import pytest
 
 from shardkv import disks
+from shardkv.tools.inspect.cluster.discovery import discover_peers
+from shardkv.tools.inspect.cluster.peer_traces import old_disk_traces, readable_traces
 from shardkv.tools.inspect.incidents import collect, commit_gaps, crash_causes, outages
 from shardkv.tools.inspect.report.timeline_page import build_timeline_page
 from shardkv.tools.inspect.timeline import merge_events
@@ -33,9 +35,10 @@ CRASHES_IN_CI = (1, 3, 5)
 
 def compare(history):
     with read_in_process():
-        opened = disks.open(history.folder)
-        found = opened.timeline(gid=0)
-        traces, old = opened._read_traces()
+        found = disks.open(history.folder).timeline(gid=0)
+        scope = discover_peers([history.folder])
+        traces = readable_traces(scope.places)
+        old = old_disk_traces(readable_traces(scope.aside), traces)
         incidents = judge([history.folder]).incidents
     check_outages(history, [one for one in incidents if one.kind == "outage"])
     check_joint_ends(history, [one for one in incidents if one.kind == "ended-together"])
