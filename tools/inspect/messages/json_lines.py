@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field, is_dataclass
+from dataclasses import dataclass, field, is_dataclass
 from functools import cache
 from types import UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
@@ -90,7 +90,7 @@ class EntryEvent:
 
     def as_row(self) -> Row:
         """Return the object from which `parse_entry_event` builds this event."""
-        return {"type": _EVENT_NAMES_BY_TYPE[type(self)], **asdict(self)}
+        return {"type": _EVENT_NAMES_BY_TYPE[type(self)], **vars(self)}
 
 
 @dataclass(frozen=True)
