@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args
 
 import pytest
 
-from shardkv.ctrler.api import PastConfig
+from shardkv import disks
+from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.config_store import (
     NEXT_CHANGE_KEY,
     CancelMode,
@@ -17,6 +19,7 @@ from shardkv.ctrler.config_store import (
     pack_change,
     pack_past_config,
 )
+from shardkv.ctrler.repairs import REPAIRS_KEY, Repairs, pack_repairs
 from shardkv.machine.kv_machine import KvMachine, ShardMoveCommand, kvsrv_tables
 from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.sessions import apply_operation
@@ -89,7 +92,7 @@ def test_the_steps_are_in_the_groups_logs(tmp_path: Path) -> None:
     steps = [moves[shard][name] - NOON_MS for name in ("freeze_ms", "copy_ms", "install_ms", "delete_ms")]
     assert (steps, moves[shard]["rows"]) == ([2100, 2300, 2400, 3100], 7)
     code, out, _ = run("config-history", tmp_path)
-    assert code == 0
+    assert code == 3  # each group has only one of its three disks here
     assert "frozen +100 ms, first rows +200 ms, installed +100 ms, in force +600 ms, deleted +100 ms (7 rows)" in out
 
 
@@ -106,6 +109,45 @@ def test_a_change_that_is_not_committed_says_so(tmp_path: Path) -> None:
     found = history(directory)
     assert [(c["num"], c["committed"], c["in_force_ms"]) for c in found][1] == (2, False, None)
     assert "not known to be committed" in run("config-history", directory)[1]
+
+
+def test_python_and_json_have_the_same_facts_and_an_unread_disk_is_unknown(tmp_path: Path) -> None:
+    for peer in range(2):
+        PeerBuilder(peer, controllers(), 6, gid=0).write(tmp_path)
+        found = disks.open(tmp_path).changes()
+        assert bool(found.limits) == (peer == 0)  # a majority settles it
+    first, second = found
+    assert (first.joined, second.joined, second.left, second.configuration) == ((1,), (2,), (), SECOND)
+    assert (second.posted_index, second.in_force_index, second.in_force_leader) == (5, 6, "server-0-0")
+    assert second.peers == {"server-0-0": "log", "server-0-1": "log", "server-0-2": "unknown"}
+    row = json.loads(run("config-history", "--json", tmp_path)[1].splitlines()[0])
+    moves = [{key: move[key] for key in ("shard", "source", "target")} for move in row["moves"]]
+    assert moves == [vars(move) for move in first.moves]
+    for name in vars(first).keys() - {"moves", "configuration"}:
+        assert getattr(first, name) == (tuple(row[name]) if isinstance(row[name], list) else row[name])
+    assert row["configuration"] == {key: row[key] for key in ("num", "shards", "groups")}
+    text = run("config-history", tmp_path)[1]
+    assert "by an unknown author, request 0102" in text and "posted by entry 5 of term 2, which server-0-0 led" in text
+    assert "on the disks: server-0-0 log, server-0-1 log, server-0-2 unknown" in text
+
+
+@pytest.mark.parametrize(("kind", "left"), [("recovery", (2,)), ("rebuild", None)])
+def test_a_repair_skips_numbers_and_allows_installs_in_its_post(tmp_path: Path, kind: str, left: object) -> None:
+    config = replace(FIRST, num=103)
+    repairs = Repairs().with_repair(Repair(kind, 2, 103, (2,), "without group 2"))
+    post = Change(config, installs=frozenset(MOVED))
+    steps = [
+        Put(REPAIRS_KEY.encode(), pack_repairs(repairs), 0),
+        Put(NEXT_CHANGE_KEY.encode(), pack_change(post), 2),
+        Put(NEXT_CHANGE_KEY.encode(), pack_change(post._replace(cancelled=CancelMode.YES)), 3),
+    ]
+    log = [*controllers(), *(command(7 + n, 2, one) for n, one in enumerate(steps))]
+    for peer, last in enumerate((9, 9, 7)):
+        PeerBuilder(peer, log[: last - 1], last, gid=0).write(tmp_path)
+    change = disks.open(tmp_path).changes()[-1]
+    assert (change.num, change.status, change.left) == (103, "running", left)
+    assert (change.posted_index, change.in_force_index) == (8, None)
+    assert list(change.peers.values()) == ["log", "log", "missing"]
 
 
 def changes(folder: Path) -> list[str]:
@@ -222,14 +264,17 @@ def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_
         (1, 1000, "history"),
         (2, 2000, "history"),
     ]
+    for change in disks.open(store).changes():
+        assert (change.by, change.posted_index, change.in_force_index, change.in_force_leader) == (None,) * 4
+        assert (change.status, change.peers) == ("in-force", {"server-0-0": "snapshot"})
     code, out, err = run("diff", tmp_path)
-    assert (code, err) == (0, f"shardkv: {store} belongs to a kvsrv, which has no log\n")
+    assert (code, err) == (3, f"shardkv: {store} belongs to a kvsrv, which has no log\n")  # a voter is absent
     assert "no difference" in out
     code, out, err = run("timeline", tmp_path)
-    old, absent = err.splitlines()  # these peers have never got their shards
+    old, absent, *_ = err.splitlines()  # these peers have never got their shards
     assert "the later writes of group 1" in old and "the writes of group 2" in absent
-    assert code == 0 and "configuration 2 is in force" in out
-    assert run("shiviz", tmp_path)[::2] == (0, err)
+    assert code == 3 and "configuration 2 is in force" in out
+    assert run("shiviz", tmp_path)[::2] == (3, err)
     code, out, err = run("history", tmp_path, "--shards", 1)
-    assert (code, err) == (0, "") and "0 runs" in out and "the later writes of group 1" in out
+    assert (code, err) == (3, "") and "0 runs" in out and "the later writes of group 1" in out
     assert run("log", store) == (3, "", f"shardkv: {store} belongs to a kvsrv, which has no log\n")
