@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.mutants.planting import Edit, Mutant
 from tests.mutants.protocol_bugs import BUGS
 from tests.mutants.recovery import failure_with
 from tests.support.inner_pytest import run_pytest
@@ -40,3 +41,19 @@ def test_the_short_sweep_finds_a_late_freeze(tmp_path):
     (bug,) = (bug for bug in BUGS if bug.name == "stale_freeze")
     said = failure_with(bug, test, "sim", "--sim-crash=server-0-0:move.freeze.begin:1:pause")
     assert "shard 0 did not serve the clients" in said, said
+
+
+@pytest.mark.slow
+@pytest.mark.virtual
+@pytest.mark.pure
+def test_the_assertion_on_a_majority_finds_a_leader_that_answers_too_early(tmp_path):
+    (test := tmp_path / "test_majority.py").write_text(dict(SAVED.findall(PAGE))["test_majority.py"])
+    own_disk = "float(state.durability.stable)"
+    majority = f"quorum_value(state.membership, [*counted, (state.me, {own_disk})])"
+    # The simulator's own checks of Raft would find the bug first.
+    unchecked = Edit(
+        "shardkv.tools.testkit.sim_cluster.invariants", "self.invariants = invariants", "self.invariants = False"
+    )
+    edits = Edit("shardkv.raftlog.leadership", majority, own_disk), unchecked
+    said = failure_with(Mutant("commit-alone", "a leader commits what only it has stored", edits), test, "sim")
+    assert "test_an_acknowledged_join" in said and re.search(r"assert (\(\d, '\w+.*'in-force'\)|1 >= 2)", said), said
