@@ -24,8 +24,9 @@ SHOP = bytes(range(8))
 
 
 def rows(verb: str, *words: object) -> list[dict[str, Any]]:
+    """Most folders here lack voters or the controllers, which the command says."""
     code, out, err = run(verb, *words, "--json")
-    assert code == 0, err
+    assert code == (3 if "not known: " in err else 0), err
     return [json.loads(line) for line in out.splitlines()]
 
 
@@ -55,6 +56,11 @@ def test_each_entry_is_there_once_and_in_the_order_of_its_log(cluster: Path) -> 
     assert all((row["time_ms"] == 0) == (row["kind"] != "command") and not row["forked"] for row in found)
     assert [row["peers"] for row in found[7:9]] == [["server-1-0", "server-1-1"], ["server-1-1"]]
     assert [row["fate"] for row in found[-2:]] == ["unknown", "yes"]
+
+
+def test_only_a_majority_vouches_for_the_log_of_a_group(cluster: Path) -> None:
+    assert [run("log", cluster, "--group", gid)[0] for gid in (1, 2)] == [0, 3]
+    assert run("log", cluster / "server-2-0")[0] == 0, "a peer answers for itself"
 
 
 @pytest.mark.parametrize("options", [(), ("--last", 9)])

@@ -41,13 +41,14 @@ def test_each_entry_is_replayed_on_one_replica(tmp_path: Path, monkeypatch, comp
     code, (_, *found, end) = asked("history", tmp_path, "a")
     assert sorted(replayed) == list(range(1, past.last + 1))
     assert [(one["index"], one["outcome"]) for one in found] == [(one["index"], one["outcome"]) for one in expected]
-    assert code == 0 and not any("compacted" in limit for limit in end["limits"])
+    assert code == 3, "no controller shows that there are no other groups"
+    assert not any("compacted" in limit for limit in end["limits"])
 
 
 def test_equal_logs_are_compared_without_decoding_them(tmp_path: Path, monkeypatch) -> None:
     names = [peer.name for peer in replicas(tmp_path)]
     monkeypatch.delattr(event_trace, "read_event_trace")
-    code, rows = asked("log", tmp_path, "--last", 2)
+    code, rows = asked("log", tmp_path, "--group", 1, "--last", 2)
     assert (code, [(row["index"], row["peers"]) for row in rows]) == (0, [(32, names), (33, names)])
 
 

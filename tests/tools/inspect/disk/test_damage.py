@@ -159,7 +159,9 @@ def test_every_command_on_a_damaged_peer_ends_in_at_most_one_line(
         words = [places.get(word, word) for word in command]
         result = runner.invoke(inspect, words)
         assert result.exit_code in (0, 1, 3) and isinstance(result.exception, SystemExit | None), (words, result)
-        assert "Traceback" not in result.output and len(result.stderr.splitlines()) <= 1, (words, result.output)
+        # Without the damaged peer, the other one is a minority, and that is a doubt of its own.
+        errors = [line for line in result.stderr.splitlines() if "only 1 of 3 voters were read" not in line]
+        assert "Traceback" not in result.output and len(errors) <= 1, (words, result.output)
         told[result.exit_code] += 1
         assert result.exit_code == 0 or not (tmp_path / "new").exists(), words
         shutil.rmtree(tmp_path / "new", ignore_errors=True)
