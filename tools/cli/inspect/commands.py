@@ -153,9 +153,6 @@ DIRECTORY_ARGUMENT = click.argument("directory", type=click.Path(path_type=Path)
 HEX_OPTION = click.option(
     "--hex", "in_hex", is_flag=True, help="Give and show keys in hex, and show complete values in hex."
 )
-LIMIT_OPTION = click.option(
-    "--limit", default=100, show_default=True, type=click.IntRange(1), help="Show at most this many."
-)
 SHARD_OPTION = click.option("--shard", type=click.IntRange(0), help="Only this shard.")
 REDACT_VALUES_OPTION = click.option(
     "--redact-values", is_flag=True, help="With --html: replace each value by a salted hash. Keys stay readable."
