@@ -95,9 +95,9 @@ def _posts(controllers: GroupHistory, configs: Mapping[int, Configuration]) -> d
 def _leaders(controllers: GroupHistory) -> dict[int, str]:
     """Return the name of each term's leader. The journals usually reach further back than a term's first entry."""
     lines = (line for trace in controllers.traces.values() for line in trace.journal)
+    named = (line for line in lines if line.name in ("leader", "follow"))
     # A peer may follow without knowing whom.
-    named = (line for line in lines if line.name in ("leader", "follow") and line.peer is not None)
-    noted = {line.term: line.peer for line in named}
+    noted = {line.term: line.peer for line in named if line.peer is not None}
     return {term: peer_name(0, peer) for term, peer in (noted | controllers.leaders).items()}
 
 

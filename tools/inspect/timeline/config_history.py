@@ -99,7 +99,8 @@ def _add_moves(configs: Mapping[int, Configuration], groups: Mapping[int, GroupH
             in_order = at_source.get("freeze"), at_target.get("chunk"), install, at_source.get("delete")
             # A step has no known time if its entry is not available, or has the time 0.
             times = (None if step is None else step.time_ms or None for step in in_order)
-            config.moves.append(TimedMove(shard, source, target, *times, None if install is None else install.rows))
+            move = TimedMove(shard, source, target, *times)
+            config.moves.append(move if install is None else replace(move, rows=install.rows))
 
 
 def _committed_move_steps(groups: Mapping[int, GroupHistory]) -> dict[tuple[int, int, int], dict[str, MoveStepEvent]]:
