@@ -259,6 +259,7 @@ def test_inspect_explains_the_empty_entry() -> None:
     disk = Simulation(1, 60)(body)
     assert "a snapshot was requested" in "".join(block["text"] for block in read_log_text_blocks(disk.directory))
     assert [entry.kind for entry in disk.entries(3) if not entry.operations] == ["command"]
+    assert disk.entries(3).limits == ()
 
 
 @pytest.mark.medium
