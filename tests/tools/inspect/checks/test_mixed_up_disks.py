@@ -32,7 +32,9 @@ def findings(*directories: Path) -> dict[str, list[str]]:
     code, out, _ = run("verify", "--json", *directories)
     found: dict[str, list[str]] = json.loads(out)
     told = {Path(place).name: said for place, said in found.items() if said}
-    assert code == (1 if told else 0)
+    # There are no controllers, which only a single peer can do without.
+    is_one_peer = len(directories) == 1 and (directories[0] / "log").exists()
+    assert code == (1 if told else 0 if is_one_peer else 3)
     return told
 
 
@@ -144,7 +146,7 @@ def clocks(folder: Path, *journals: list[Any]) -> list[str]:
         PeerBuilder(peer, LOG, 9, journal=journal).write(folder)
     code, out, _ = run("timeline", "--json", folder)
     told = [event for line in out.splitlines() if (event := json.loads(line))["kind"] == "clock"]
-    assert code == (1 if told else 0)
+    assert code == (1 if told else 3)  # there are no controllers
     return [f"{event['peer']}: {event['text']}" for event in told]
 
 
