@@ -259,11 +259,13 @@ class _ClusterQuery:
         involved = {gid for copy in cluster.copies.values() for gid in (copy.gid, copy.target)}
         # An owner counts even without a copy: its disk may lag.
         involved |= {gid for shard, gid in enumerate(self._controllers.owners) if shard in cluster.copies}
+        cluster.limits += open_doubts(self._available.old_controller_doubts())
         for gid, group in self._groups.items():
             cluster.notes += group.problems
             if gid in involved:
-                cluster.limits += group.limits()
-                cluster.notes += group.notes(cluster.header.began_ms)
+                has_stopped = self._available.has_stopped(gid)
+                cluster.limits += group.limits(has_stopped=has_stopped)
+                cluster.notes += group.notes(cluster.header.began_ms, has_stopped=has_stopped)
                 if group.found is not None and gid in self._available.gids:
                     cluster.limits += open_doubts(self._available.faults(gid))
 

@@ -132,8 +132,9 @@ class GroupStateReader:
             return False
         return 2 * sum(not disk.shape.holds(at) for disk in self._voting.values()) < len(self.voters)
 
-    def limits(self) -> Iterator[str]:
-        """Yield the reasons why acknowledged writes may be missing from `found`."""
+    def limits(self, *, has_stopped: bool) -> Iterator[str]:
+        """Yield the reasons why acknowledged writes may be missing from `found`. `has_stopped` says that the disks end
+        with a clean stop, so that the group cannot just have been idle since."""
         if self.found is None or self.found.passed:
             return
         if not self.sees_every_commit:
@@ -141,7 +142,7 @@ class GroupStateReader:
                 f"group {self.gid}: only {len(self._voting)} of {len(self.voters)} voters were read, so writes after "
                 f"{format_iso_time(self.disks[self._place].written_ms)} may be on the other disks"
             )
-        elif self._alive_ms < (self._query.at_ms or 0):
+        elif has_stopped and self._alive_ms < (self._query.at_ms or 0):
             yield self._early_end_warning()
         left_out = self._log_shape.last != self._newest.last or (self.found.undecided and not self._applies_undecided)
         if left_out and self._may_be_acknowledged():
@@ -151,7 +152,7 @@ class GroupStateReader:
             )
         yield from map(format_omitted_note, self._cut_entry_files())
 
-    def notes(self, as_of_ms: int) -> Iterator[str]:
+    def notes(self, as_of_ms: int, *, has_stopped: bool) -> Iterator[str]:
         """Yield what else the user should know about `found`, in an answer that is dated `as_of_ms`."""
         if self.found is None or self.found.passed:
             return
@@ -160,7 +161,8 @@ class GroupStateReader:
                 f"group {self.gid}: applied {pluralize(self.found.undecided, 'entry', 'entries')} not known to be "
                 "committed, because the end of a log can have acknowledged writes"
             )
-        if self.sees_every_commit and self._query.at_ms is None and self._alive_ms + STOP_TIME_TOLERANCE_MS < as_of_ms:
+        is_limit = has_stopped and self._query.at_ms is not None
+        if self.sees_every_commit and not is_limit and self._alive_ms + STOP_TIME_TOLERANCE_MS < as_of_ms:
             yield self._early_end_warning()
 
     def _cut_entry_files(self) -> list[Path]:

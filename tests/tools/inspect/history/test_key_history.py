@@ -140,6 +140,18 @@ def test_if_no_disk_serves_the_shard_any_minority_may_lack_its_arrival(tmp_path:
     assert not any("voters" in limit for limit in told(tmp_path / "served", "k", "--shards", 1, code=3)[1]["limits"])
 
 
+def test_a_voter_that_was_not_read_may_have_committed_the_last_write(tmp_path: Path) -> None:
+    def is_doubted() -> bool:
+        return "committed the last operations" in str(told(tmp_path, "k", "--shards", 1, code=3)[1]["limits"])
+
+    entries = log(p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Delete(b"k"))
+    PeerBuilder(0, entries, 4).write(tmp_path)
+    PeerBuilder(1, entries[:-1], 4).write(tmp_path)
+    assert is_doubted()
+    PeerBuilder(2, entries[:-1], 4).write(tmp_path)
+    assert not is_doubted()
+
+
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
     PeerBuilder(0, log(put_next_config(FIRST, 0), put_current_config(FIRST, 0)), 4, gid=0).write(tmp_path)
     for peer in range(2):

@@ -26,6 +26,8 @@ from shardkv.machine.shards import State
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import open_backup
+from shardkv.tools.inspect.checks.doubts import AvailableDisks
+from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.messages.time_query import (
     ControllerStateAtTime,
     GroupStateAtTime,
@@ -197,14 +199,28 @@ def test_forked_disks_are_refused_although_their_terms_agree(played, quick, tmp_
     assert scan(played.early, played.late, "--at", "end") == (0, {A: "new", B: "new"}, "")  # an old copy is no fork
 
 
-def test_old_copies_of_a_whole_group_prove_nothing_about_a_later_time(played, quick):
+def test_a_whole_group_proves_nothing_about_a_time_after_its_stop(played, quick, monkeypatch):
     places = *played.late.glob("server-[01]-*"), *played.early.glob("server-2-*")
     at = format_iso_time(parse_time(played.before) + 500)
     assert scan(played.late, "--at", at) == (0, {A: "old", B: "old"}, "")
+    # Without a stop, the early end is no evidence: the group may have been idle until a crash. Its missed move is.
+    said = scan(*places, "--at", at)[2]
+    assert "may be incomplete: group 2: the disks end" not in said and "has missed the moves" in said, said
+    monkeypatch.setattr(AvailableDisks, "has_stopped", lambda self, gid: True)
     code, rows, said = scan(*places, "--at", at)
     assert (code, len(rows)) == (3, 2) and "may be incomplete: group 2: the disks end" in said
     assert scan(*places, "--at", at, "--shard", "0") == (0, {A: "old"}, "")
     assert "group 2: the disks end" in scan(*places, "--at", "end")[2]
+
+
+def test_only_a_clean_stop_counts_as_the_end_of_a_group(played, quick, used_disks):
+    stopped = [AvailableDisks(discover_peers([folder])).has_stopped(1) for folder in (played.late, used_disks.folder)]
+    assert stopped == [False, True]
+
+
+def test_controllers_that_lack_a_change_cannot_vouch_for_the_groups(played, quick):
+    code, rows, said = scan(*played.early.glob("server-0-*"), *played.late.glob("server-[12]-*"), "--at", "end")
+    assert (code, rows) == (3, {A: "new", B: "new"}) and "do not know change" in said
 
 
 def test_the_floor_and_the_tokens_are_those_of_the_end(played, quick, tmp_path):
