@@ -8,8 +8,9 @@ import re
 import sys
 import zlib
 from base64 import urlsafe_b64decode
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
+from functools import cache, partial
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -69,11 +70,17 @@ def commitment_of(places: list[Path], cluster: str, gid: int) -> CommitProof:
     return GroupHistory(cluster, gid, {str(place): place for place in places}).commitment()
 
 
-def _ask_in_process(verb: str, *places: object, **options: object) -> Iterator[dict]:
+def _answer(verb: str, options: str, *places: str) -> str:
     with redirect_stdout(io.StringIO()) as out:
-        verbs.answer_query(verb, json.loads(json.dumps(options)), list(map(str, places)))
+        verbs.answer_query(verb, json.loads(options), list(places))
+    return out.getvalue()
+
+
+def _ask_in_process(answer: Callable[..., str], verb: str, /, *places: object, **options: object) -> Iterator[dict]:
+    if "group_at" in (verb, *options.get("questions", ())):  # it also writes rows to a file, so it must always run
+        answer = _answer
     cut_off = ""
-    for row in map(json.loads, out.getvalue().splitlines()):
+    for row in map(json.loads, answer(verb, json.dumps(options), *map(str, places)).splitlines()):
         if "error" in row:
             raise reader_client.Unreadable(places[0], row["error"], row["exit"])
         if warning := row.pop("warning", ""):
@@ -85,16 +92,17 @@ def _ask_in_process(verb: str, *places: object, **options: object) -> Iterator[d
 
 
 @contextmanager
-def read_in_process() -> Iterator[None]:
-    """Undamaged disks need no process for each question."""
+def read_in_process(*, unchanging: bool = False) -> Iterator[None]:
+    """Undamaged disks need no process for each question. `unchanging` disks are asked each question only once."""
 
     def swap(old: object, new: object) -> None:
         for name, module in list(sys.modules.items()):
             if name.startswith("shardkv.tools.") and vars(module).get("ask") is old:
                 module.ask = new
 
-    swap(real := reader_client.ask, _ask_in_process)
+    ask = partial(_ask_in_process, cache(_answer) if unchanging else _answer)
+    swap(real := reader_client.ask, ask)
     try:
         yield
     finally:
-        swap(_ask_in_process, real)  # also in modules that were loaded meanwhile
+        swap(ask, real)  # also in modules that were loaded meanwhile

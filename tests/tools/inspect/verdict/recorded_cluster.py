@@ -150,21 +150,23 @@ class _FaultScript:
     def take_snapshot(self) -> None:
         folder = self.folder / str(len(self.moments))
         names = [directory.name for directory in write_directories(self.cluster._raft_groups(), folder)]
-        self.moments.append(DiskSnapshot(folder, {name: self.stored(name) for name in names}, self.begun, self.done))
+        peers = {name: stored_peer(self.cluster, name) for name in names}
+        self.moments.append(DiskSnapshot(folder, peers, self.begun, self.done))
 
-    def stored(self, name: str) -> StoredPeer:
-        _, gid, peer = name.split("-")
-        log, state = (MemoryEngine(self.world._disks[name, kind].copy()) for kind in ("log", "state"))
-        with log.read() as txn, state.read() as meta:
-            hard, base, entries, applied = (
-                read_hard_state(txn),
-                read_log_base(txn)[0],
-                list(read_entries(txn)),
-                read_applied(meta)[0],
-            )
-        terms = {at.index: at.term for at in (base, *(entry.id for entry in entries))}
-        led = {entry.term: loads(entry.data)[0] for entry in entries if entry.kind is EntryKind.NOOP}
-        incarnation = self.cluster.group(int(gid))._incarnations[int(peer)]
-        return StoredPeer(
-            incarnation, hard.term, hard.mode is VotingMode.VOTER, hard.commit, base.index, applied.index, terms, led
+
+def stored_peer(cluster: SimCluster, name: str) -> StoredPeer:
+    _, gid, peer = name.split("-")
+    log, state = (MemoryEngine(cluster._world._disks[name, kind].copy()) for kind in ("log", "state"))
+    with log.read() as txn, state.read() as meta:
+        hard, base, entries, applied = (
+            read_hard_state(txn),
+            read_log_base(txn)[0],
+            list(read_entries(txn)),
+            read_applied(meta)[0],
         )
+    terms = {at.index: at.term for at in (base, *(entry.id for entry in entries))}
+    led = {entry.term: loads(entry.data)[0] for entry in entries if entry.kind is EntryKind.NOOP}
+    incarnation = cluster.group(int(gid))._incarnations[int(peer)]
+    return StoredPeer(
+        incarnation, hard.term, hard.mode is VotingMode.VOTER, hard.commit, base.index, applied.index, terms, led
+    )
