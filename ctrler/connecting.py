@@ -24,8 +24,9 @@ async def connect_controllers(
 ) -> AsyncIterator[ControllerClient]:
     """Connect to the controllers of a cluster: `async with shardkv.connect_controllers("shardkv-data") as control`.
 
-    `control` is a `ControllerClient`, which reads and changes the configuration until the block ends. It needs Trio;
-    on asyncio this raises `RuntimeError`. Nothing is sent before the first call.
+    `control` is a `ControllerClient`, which reads and changes the configuration. It needs Trio; on asyncio this
+    raises `RuntimeError`. Nothing is sent before the first call. At the end of the block the client is closed: the
+    calls of other tasks end as at their deadline, and later calls raise `RuntimeError`.
 
     The cluster and the token are found as by `connect`, and the other arguments are those of `Options`. Any token may
     call `query` and `status`. A change or a cancel raises `Refused` unless the token has the role admin.
@@ -38,4 +39,8 @@ async def connect_controllers(
     addresses, options = _resolve_cluster(where, options)
     found = find_token(None, options.get("token", ""), options["ca"])
     async with TcpRpcClient(options["cluster"], routes, found) as network:
-        yield ControllerClient(network, addresses)
+        control = ControllerClient(network, addresses)
+        try:
+            yield control
+        finally:
+            control._close()

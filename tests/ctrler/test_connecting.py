@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import runpy
+import socket
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,32 @@ def test_the_cluster_and_the_token_are_found_as_by_connect(tmp_path, monkeypatch
         trio.run(cluster.down)
     by_ann = call("inspect", "log", folder, "--by", "ann")
     assert "change 4 posted" in by_ann and "change 3" not in by_ann and "in force" not in by_ann
+
+
+@pytest.mark.parametrize(
+    ("call", "error", "text"),
+    [
+        (lambda control: control.query(deadline_s=None), shardkv.Unavailable, "closed during the call"),
+        (lambda control: control.move(0, 1, request=b"id", deadline_s=None), shardkv.Maybe, "closed .*request 6964"),
+    ],
+    ids=["query", "move"],
+)
+async def test_no_call_outlasts_the_block(call, error, text, nursery, autojump_clock):
+    ended = trio.Event()
+
+    async def call_in_another_task(control):
+        with pytest.raises(error, match=text):
+            await call(control)
+        ended.set()
+
+    with socket.socket() as nobody, trio.fail_after(100):
+        nobody.bind(("127.0.0.1", 0))
+        async with shardkv.connect_controllers(f"127.0.0.1:{nobody.getsockname()[1]}") as control:
+            nursery.start_soon(call_in_another_task, control)
+            await trio.sleep(1)
+        await ended.wait()
+        with pytest.raises(RuntimeError, match="this client is closed"):
+            await call(control)
 
 
 def test_a_folder_without_a_cluster_is_a_value_error(tmp_path):
