@@ -39,6 +39,8 @@ from shardkv.tools.cluster.procedures.backups import BackupKeySource
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, peer_statuses
 from shardkv.tools.inspect.copies.export import export_peer, restore_peer
+from shardkv.tools.inspect.disk.peer_directory import open_peer
+from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.messages.time_query import format_iso_time
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.history.history import History
@@ -300,22 +302,35 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
         assert "nothing is overwritten" in await do("restore", file, "--dir", folder, code=2)
 
 
+def shape_of(directory):
+    with open_peer(directory) as peer:
+        return log_shape(peer)
+
+
 async def test_controllers_that_were_exported_at_different_indexes_agree_without_their_tokens(tmp_path):
     async with ProcessCluster(tmp_path / "old", **{**SMALL, "ctrl_peers": 3}) as old:
-        for peer in range(3):
-            await do("token", "add", f"shop{peer}", "--dir", old.folder)
-            await do("inspect", "export", old.folder / f"server-0-{peer}", tmp_path / f"server-0-{peer}")
+        numbers, behind = iter(range(100)), 0
+        for name in ("server-0-0", "server-0-1", "server-0-2"):
+            # Each export has a committed entry that the one before it lacks, so the first two are a stale majority.
+            await do("token", "add", f"shop{next(numbers)}", "--dir", old.folder)
+            while shape_of(old.folder / name).commit <= behind:
+                await do("token", "add", f"shop{next(numbers)}", "--dir", old.folder)
+            await do("inspect", "export", old.folder / name, tmp_path / name)
+            behind = shape_of(old.folder / name).last.index
         for name in ("server-1-0", "server-2-0"):
             await do("inspect", "export", old.folder / name, tmp_path / name)
     async with ended(tmp_path / "new") as new:
         for file in sorted(tmp_path.glob("server-*")):
             await do("inspect", "import", file, new.folder / file.name)
+        controllers = [new.folder / name for name in new.manifest.names(0)]
+        assert [shape_of(one).counts for one in controllers] == [False, True, True]
+        newest = shape_of(controllers[2]).last
         await new.up(Layout())
         assert not await do("token", "list", "--dir", new.folder)
         await do("token", "add", "shop0", "--dir", new.folder)
         await new.down()
     assert not list(new.folder.glob("server-0-*/state.damaged"))
-    controllers = [new.folder / f"server-0-{peer}" for peer in range(3)]
+    assert sum(bool(shape_of(one).holds(newest)) for one in controllers) >= 2
     index = min([(await do("inspect", "info", one, "--json"))["applied"][1] for one in controllers])
     states = [await do("inspect", "replay", one, "--to-index", index, "--json") for one in controllers]
     assert len({state["state_hash"] for state in states}) == 1

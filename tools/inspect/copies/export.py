@@ -12,7 +12,7 @@ cluster id and free ports of this machine, and the others add their groups. The 
 side by side: servers refuse callers from another cluster (`shardkv.raftlog.net.frames`), and controllers ignore the
 addresses that their state has from another one. From level 4 on, the exports must fit together (`import_consistency`),
 and the first `up` gives the shards a floor of versions (`shardkv.tools.cluster.old_keys`). The controllers lose
-their access tokens (`old_tokens`).
+their access tokens (`old_tokens`), and peers that are too far behind wait with their votes (`stale_voters`).
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -52,6 +53,7 @@ from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.common.output_file import publish_new_file
 from shardkv.tools.inspect.copies.import_consistency import compare_imported_peers
 from shardkv.tools.inspect.copies.old_tokens import drop_tokens
+from shardkv.tools.inspect.copies.stale_voters import suspend_stale_voters
 from shardkv.tools.inspect.disk.peer_directory import (
     NothingToRead,
     OpenPeer,
@@ -480,15 +482,19 @@ def restore_peer(file: Path, directory: Path) -> Row:
         _check_stopped(folder, manifest)
 
     def admit(made: Path) -> None:
-        """Drop the old tokens and write the manifest before the peer gets its name.
+        """Drop the old tokens, suspend stale voters and write the manifest before the peer gets its name.
 
-        After a crash, no peer may be there that `up` would start with those tokens, or without its floor.
+        After a crash, no peer may be there that `up` would start with those tokens, outvoted, or without its floor.
         """
         with open_peer(made) as peer, peer.view() as view:
             new = _manifest_with_peer(manifest, folder, peer, view)
         if not stamp.gid:
             drop_tokens(made, peer.stamps)
-        write_manifest(folder, _manifest_after_import_check(file, new, stamp, made) if has_floor else new)
+        if has_floor:
+            new = _manifest_after_import_check(file, new, stamp, made)
+        # This comes after the other checks, because the suspended peers depend on the new one.
+        _settle_votes(file, stamp, made)
+        write_manifest(folder, new)
 
     imported = import_peer(file, directory, manifest.cluster, admit)
     return {
@@ -504,10 +510,18 @@ def move_peer(file: Path, directory: Path) -> Row:
     bring it up to date."""
     with _open_export(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
-    # A folder of `shardkv.open` has a cluster id of zeros.
-    if any(stamp.cluster) or _is_first_release_export(file):
+    if _is_first_release_export(file):
         return import_peer(file, directory)
-    return import_peer(file, directory, admit=_raise_floor_of_store)
+    # A folder of `shardkv.open` has a cluster id of zeros.
+    admit = partial(_settle_votes, file, stamp) if any(stamp.cluster) else _raise_floor_of_store
+    return import_peer(file, directory, admit=admit)
+
+
+def _settle_votes(file: Path, stamp: Stamp, made: Path) -> None:
+    """Suspend the stale voters in the group of the new peer `made`. Raises `CannotOpen` if that does not help."""
+    # A kvsrv has no log, and no group.
+    if stamp.kind == "log" and not suspend_stale_voters(made):
+        raise _misfit_error(file, made.parent, f"group {stamp.gid} could elect a leader that lacks entries of a peer")
 
 
 def _raise_floor_of_store(made: Path) -> None:
@@ -554,6 +568,13 @@ def _check_stopped(folder: Path, manifest: Manifest) -> None:
             )
 
 
+def _misfit_error(file: Path, folder: Path, why: str) -> CannotOpen:
+    return CannotOpen(
+        f"{file} does not fit the exports in {folder}: {why}. They are from different moments: "
+        "export a stopped cluster, or use `shardkv backup`"
+    )
+
+
 def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:
     """Check that the new peer in `made` is consistent with the peers already imported beside it, and return `manifest`
     with the origin from which the first `up` computes the version floor.
@@ -566,10 +587,7 @@ def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, m
     there[stamp.gid].append(made)
     fit = compare_imported_peers(there)
     if fit.why:
-        raise CannotOpen(
-            f"{file} does not fit the exports in {made.parent}: {fit.why}. They are from different moments: "
-            "export a stopped cluster, or use `shardkv backup`"
-        )
+        raise _misfit_error(file, made.parent, fit.why)
     # The first `up` computes the floor from this change number. So it must not fall below that of an earlier import, as
     # it would if `fit` knows none.
     num = max(fit.num, manifest.origin.number if manifest.origin.kind == "import" else 0)
