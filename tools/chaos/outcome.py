@@ -68,7 +68,7 @@ class ChaosOutcome:
     bands: list[FaultInterval] = field(default_factory=list)
     metrics: dict[str, list[float]] = field(default_factory=dict)
     meter: Meter | None = None
-    moves: int = 0
+    _moves: int = field(default=0, init=False)
     bulk_bytes: int = 0
     """How many bytes of large values (`bulk_bytes_s`) were acknowledged."""
     snapshots: int = 0
@@ -110,7 +110,7 @@ def outcome_as_json(outcome: ChaosOutcome) -> dict[str, Any]:
         "acknowledged_writes": meter.acknowledged if meter is not None else 0,
         "answered_reads": meter.answered if meter is not None else 0,
         "failed": meter.failed if meter is not None else 0,
-        "moves": outcome.moves,
+        "moves": outcome._moves,
         "bulk_mb": round(outcome.bulk_bytes / 1e6, 1),
         "snapshots": outcome.snapshots,
         "latency_s": summary_statistics(latencies),

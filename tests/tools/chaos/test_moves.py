@@ -30,10 +30,10 @@ class Controllers:
 async def test_a_refused_move_is_not_counted(monkeypatch, autojump_clock):
     controllers = Controllers(None, Refused("another change is running"), None, Unavailable("the end"))
     monkeypatch.setattr(reconfig_faults, "unproxied_controller_client", lambda arena: controllers)
-    run = SimpleNamespace(arena=None, outcome=SimpleNamespace(moves=0))
+    run = SimpleNamespace(arena=None, outcome=SimpleNamespace(_moves=0))
     with pytest.raises(NotConverged):
         await _ChaosRun._move_shards(run, Random(1))
-    assert run.outcome.moves == 2
+    assert run.outcome._moves == 2
 
 
 async def test_the_fault_move_tells_of_a_refusal_and_goes_on(monkeypatch):
