@@ -233,6 +233,7 @@ def _peers(run: Runner) -> None:
 
 def _files(run: Runner) -> None:
     run(f"inspect log {SHARD} --json")
+    run("inspect log shardkv-data/server-0-0 --json")
     run(f"inspect log {SHARD} --raw --json")
     run(f"inspect log {SHARD} --count --json")
     run("inspect export shardkv-data/server-0-0 one.skv --json")
