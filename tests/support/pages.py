@@ -6,14 +6,20 @@ import os
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import click
+import trio
 
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.files.peer_file import read_settings
 from shardkv.tools.demos import stories
+from tests.support.waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 LIMIT_S = 90.0
@@ -21,6 +27,8 @@ SAVED = re.compile(r"Save it as `(\S+)`:\n\n```\w+\n(.*?)```", re.DOTALL)
 """A file that the reader makes."""
 PLAIN = re.compile(r"""shardkv(?: +(?:[\w@%+=:,./-]|'[^']*'|"[^"$`\\]*")+)*""")
 """A command in which a shell would only split the words and remove the quotes."""
+SERVE_ALL = re.compile(r"for peer in (\S+); do shardkv serve .* & done")
+"""A loop that starts a peer in the background for each settings file."""
 
 
 def code_blocks(text: str, language: str = "sh") -> list[str]:
@@ -45,6 +53,7 @@ class Shell:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.background: list[subprocess.Popen[bytes]] = []
+        self.process_groups: list[int] = []
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self.environment = {**{k: v for k, v in os.environ.items() if not k.startswith("SHARDKV_")}, "PATH": path}
 
@@ -58,6 +67,14 @@ class Shell:
                         words, cwd=self.folder, env=self.environment, stdout=out, stderr=subprocess.DEVNULL
                     )
                 )
+            return ""
+        if loop := SERVE_ALL.fullmatch(line):
+            with subprocess.Popen(
+                argv_for(line), cwd=self.folder, env=self.environment, start_new_session=True
+            ) as bash:
+                self.process_groups.append(bash.pid)
+            for file in self.folder.glob(loop[1]):  # the next command gives the peers only a few seconds to answer
+                trio.run(eventually, partial(accepts_connections, read_settings(file).listen))
             return ""
         done = subprocess.run(
             argv_for(line),
@@ -73,6 +90,9 @@ class Shell:
         return done.stdout
 
     def end(self) -> None:
+        for group in self.process_groups:  # `shardkv down` would miss a peer that is still starting
+            with suppress(ProcessLookupError):
+                os.killpg(group, signal.SIGKILL)
         for process in self.background:
             process.send_signal(signal.SIGTERM)
         for process in self.background:
@@ -80,6 +100,12 @@ class Shell:
         for cluster in self.folder.glob("*/cluster.toml"):
             line = f"shardkv down --dir {cluster.parent.name}"
             subprocess.run(argv_for(line), cwd=self.folder, env=self.environment, capture_output=True)
+
+
+def accepts_connections(address: tuple[str, int]) -> bool:
+    with suppress(OSError), socket.create_connection(address, 1.0):
+        return True
+    return False
 
 
 def typed_commands(page: str) -> list[str]:
