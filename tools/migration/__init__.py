@@ -36,7 +36,7 @@ from shardkv.raftlog.net.address import address_text
 from shardkv.shell import command
 from shardkv.store.directory import OWNER_FILE, chown_new_paths_like_parent, sync_directory, sync_file
 from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
-from shardkv.tools.cluster.files.claim import GITIGNORE_FILE, ignore_in_git
+from shardkv.tools.cluster.files.claim import GITIGNORE_FILE, PRE_MIGRATION_DATA_FOLDER_NAME, ignore_in_git
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
@@ -53,8 +53,6 @@ from shardkv.tools.migration.old_settings import (
     with_groups_from_data,
 )
 
-PRE_MIGRATION_DATA_FOLDER_NAME = "before-upgrade"
-"""The folder inside the cluster's directory in which the original data is kept after the migration."""
 LISTEN_PROBE_TIMEOUT_S = 1.0
 """The connect timeout when probing whether an old peer still listens at an address."""
 

@@ -28,6 +28,8 @@ from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
 
 REPLACED_PEER_SUFFIX = ".replaced"
 """The suffix that `shardkv peer replace` appends to a peer's old directory."""
+PRE_MIGRATION_DATA_FOLDER_NAME = "before-upgrade"
+"""The folder inside the cluster's directory in which the original data is kept after the migration."""
 REMOVED_PEER_SUFFIX = ".removed"
 """The suffix that `shardkv peer remove` appends to a removed peer's directory."""
 REPLACED_DATA_SUBFOLDER = "replaced"
@@ -35,7 +37,8 @@ REPLACED_DATA_SUBFOLDER = "replaced"
 GITIGNORE_FILE = ".gitignore"
 CLUSTER_FILE_PATTERNS = (
     *(GITIGNORE_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, "ca.key", PEER_NAME_GLOB),
-    *(CLUSTER_LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, MIGRATION_WORK_DIR_NAME, "before-upgrade*", ".*.new"),
+    *(CLUSTER_LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, MIGRATION_WORK_DIR_NAME, ".*.new"),
+    f"{PRE_MIGRATION_DATA_FOLDER_NAME}*",
 )
 """Glob patterns for everything that commands put into a cluster's directory."""
 SECRET_FILE_PATTERNS = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_NAME_GLOB)

@@ -22,7 +22,12 @@ from shardkv.places import (
 )
 from shardkv.shell import command
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, list_non_ignored_names
-from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX, REPLACED_DATA_SUBFOLDER, REPLACED_PEER_SUFFIX
+from shardkv.tools.cluster.files.claim import (
+    PRE_MIGRATION_DATA_FOLDER_NAME,
+    REMOVED_PEER_SUFFIX,
+    REPLACED_DATA_SUBFOLDER,
+    REPLACED_PEER_SUFFIX,
+)
 from shardkv.user_files import read_toml, without_secrets
 
 MAX_MACHINE_FOLDER_DEPTH = 2
@@ -123,8 +128,10 @@ class _ScopeBuilder:
 
         folders = [_build_cluster_folder(path, peers)]
         if peers or folders[0].local:  # the peers belong right here, so those further down are not read
-            # A folder with only settings has no disk that would be left unread.
-            self.beside += [machine for machine in machines if _peers_in(machine)]
+            # A folder with only settings has no disk that would be left unread. Nor has the original that a
+            # migration keeps: all of its data is in the peers.
+            kept = set(path.glob(f"{PRE_MIGRATION_DATA_FOLDER_NAME}*"))
+            self.beside += [machine for machine in machines if machine not in kept and _peers_in(machine)]
         else:
             folders += [_build_machine_folder(machine) for machine in machines]
             peers = [peer for machine in machines for peer in _peers_in(machine)]
