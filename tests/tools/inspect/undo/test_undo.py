@@ -24,6 +24,7 @@ from shardkv.tools.cli.inspect import undo_commands
 from shardkv.tools.cli.main import cli
 from shardkv.tools.common import output_file
 from shardkv.tools.common.json_rows import UndoCondition, parse_row, value_hash
+from shardkv.tools.inspect.checks.doubts import AvailableDisks
 from shardkv.tools.inspect.history.write_run_names import RunName
 from shardkv.tools.loading.writer import Writer
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
@@ -244,7 +245,7 @@ def test_an_empty_undo_replaces_no_earlier_file(accident) -> None:
     assert FILE.read_text() == "earlier"
 
 
-def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> None:
+def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path, monkeypatch) -> None:
     async def story(world, cluster) -> None:
         await cluster.client().put_many(dict.fromkeys(KEYS, b"good"), check=True)
         write_directories(cluster._raft_groups(), tmp_path / "old")
@@ -266,9 +267,28 @@ def test_disks_that_end_before_the_run_make_the_undo_incomplete(tmp_path) -> Non
     # For all that this follower knows, the run went on.
     assert "most of its peers" in undone(tmp_path / "early", delete, code=1).end["limits"][0]
     shutil.rmtree(folder / "server-1-0")
+    monkeypatch.setattr(AvailableDisks, "has_stopped", lambda self, gid: True)  # so it cannot just have been idle
     for name, advice in (("server-1-0", "most of its peers"), ("server-1-1", "old copies")):
         shutil.copytree(tmp_path / "old" / name, folder / name)
         assert advice in undone(folder, delete, code=1).end["limits"][0]
+
+
+def test_a_group_that_was_idle_until_a_crash_is_only_a_warning_unless_all_disks_end_early(tmp_path) -> None:
+    async def story(world, cluster) -> None:
+        kv = cluster.client()
+        await kv.put_many({"{order}a": b"good", "{order}b": b"good"}, check=True)  # both are in group 2
+        await trio.sleep(3)
+        await kv.delete("{order}a")
+        await trio.sleep(0.5)
+        write_directories(cluster._raft_groups(), tmp_path / "early")
+        await trio.sleep(3)
+        await kv.delete("{order}b")
+
+    folder = run_write_scenario(tmp_path / "data", story)
+    found = undone(folder, delete := names(folder)[-1])
+    assert found.values == {"{order}a": b"good", "{order}b": b"good"}
+    assert ["group 1" in limit and "idle until a crash" in limit for limit in found.end["limits"]] == [True]
+    assert "old copies" in undone(tmp_path / "early", delete, code=1).end["limits"][0]
 
 
 def test_the_printed_command_keeps_the_prefix_of_its_list(tmp_path) -> None:

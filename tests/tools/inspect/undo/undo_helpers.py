@@ -51,7 +51,7 @@ def names(folder: Path) -> list[str]:
 
 
 async def show_life(cluster) -> None:
-    """Give each group an entry that changes nothing. Otherwise a copy of an idle group looks like an old one."""
+    """Give each group an entry that changes nothing. Otherwise the undo warns that an idle group may be old."""
     await cluster.client().delete_many([f"missing/{number}" for number in range(16)], check=True, **PATIENT)
 
 
