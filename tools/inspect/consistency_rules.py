@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from math import inf
 from typing import Literal, NamedTuple
 
-from shardkv.tools.inspect.messages.disk_facts import ShardFacts
+from shardkv.tools.inspect.messages.disk_facts import ControllerRecords, DiskFacts, ShardFacts
 
 
 def log_contradiction(
@@ -40,13 +41,27 @@ class RequiredMoveStep(NamedTuple):
     gains: bool
     served_by: int = 0
 
-    def is_missed(self, reached: tuple[int, bool], had_it: bool) -> bool:
+    def is_missed(self, reached: tuple[int, bool], since: float) -> bool:
         """Return whether the group lacks this step.
 
         `reached` is the group's latest step for the shard, as (change number, is past copying). A step that takes the
-        shard away is required only if the group ever had the shard (`had_it`).
+        shard away is required only if it is later than the change `since`, which is from `recorded_since`.
         """
-        return reached < (self.num, True) and (self.gains or had_it)
+        return reached < (self.num, True) and (self.gains or since < self.num)
+
+
+def recorded_since(gid: int, peers: Sequence[DiskFacts], controllers: ControllerRecords | None) -> float:
+    """Return the number of a change after which every move step of group `gid` must have left a record on `peers`.
+
+    Disks can be younger than their group's number: a migration makes new ones, and so may a group that joins again.
+    They have no record of the shards that the group gave away before.
+    """
+    nums = [record.num for facts in peers for record in (facts.shards or {}).values()]
+    nums += (num for facts in peers for num, _ in facts.moves.values())
+    # A copy from before the group's first shard has no record at all. A migration leaves no log that begins at entry 1.
+    if controllers and gid in controllers.joined and not any(facts.base for facts in peers):
+        nums.append(controllers.joined[gid])
+    return min(nums, default=inf)
 
 
 def required_move_steps(

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from shardkv.tools.inspect.checks import cluster_findings
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_group import ReplicaGroup
-from shardkv.tools.inspect.consistency_rules import RequiredMoveStep, required_move_steps
+from shardkv.tools.inspect.consistency_rules import RequiredMoveStep, recorded_since, required_move_steps
 from shardkv.tools.inspect.messages.disk_facts import ChangeTimes, ControllerRecords, DiskFacts, ShardFacts
 
 
@@ -99,28 +99,25 @@ def find_stale_groups(
     # Without controllers (`known` is None), a group is still shown to be old if another has taken over its shard.
     required = required_move_steps(known.changes if known else (), known.records.current if known else None, shards)
     for gid in shards:
-        if missed := _missing_move_steps(groups[gid], required.get(gid, {})):
+        peers = facts_if_quorum_readable(groups[gid])  # fewer peers may only lag
+        if peers and (missed := missing_move_steps(gid, peers, required.get(gid, {}), known)):
             yield cluster_findings.stale_group(groups[gid], missed, with_controllers=known is not None)
 
 
-def _missing_move_steps(
-    group: ReplicaGroup, required: Mapping[int, RequiredMoveStep]
+def missing_move_steps(
+    gid: int, peers: list[DiskFacts], required: Mapping[int, RequiredMoveStep], known: CommittedConfig | None
 ) -> list[tuple[int, RequiredMoveStep]]:
-    """Return (shard, step) for each `required` move step that is missing from the group's disks. Empty if too few disks
-    were read to prove that."""
-    peers = facts_if_quorum_readable(group)
-    if not peers:
-        return []  # the peers at hand may only lag
+    """Return (shard, step) for each `required` move step that is missing from `peers`, the disks of group `gid`."""
+    since = recorded_since(gid, peers, known.records if known else None)
     return [
         (shard, step)
         for shard, step in sorted(required.items())
-        if step.is_missed(latest_move_step_of_shard(peers, shard), knows_shard(peers, shard))
+        if step.is_missed(latest_move_step_of_shard(peers, shard), since)
     ]
 
 
 def knows_shard(peers: list[DiskFacts], shard: int) -> bool:
-    """Return whether the state or the log of any of `peers` mentions `shard`. A group that was migrated from an older
-    format has no record of the shards that it gave away before the migration."""
+    """Return whether the state or the log of any of `peers` mentions `shard`."""
     return any(shard in (facts.shards or {}) or shard in facts.moves for facts in peers)
 
 

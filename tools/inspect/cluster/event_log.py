@@ -69,12 +69,14 @@ class StaleDiskStart:
 class LoggedRun(NamedTuple):
     """What a peer had logged in one run by `time_ms`: the last `term` that it followed, or 0, and whether it stopped.
 
-    Neither proves a commit. A follower logs its term while it saves it, and a stop does not wait for a full disk.
+    Neither proves a commit. A follower logs its term while it saves it, and a stop does not wait for a full disk. Since
+    2.0.0, such a stop says so (`is_unsaved`).
     """
 
     time_ms: int
     term: int = 0
     has_stopped: bool = False
+    is_unsaved: bool = False
 
 
 @dataclass(frozen=True)
@@ -231,7 +233,7 @@ class _Summarizer:
         elif kind == "follower" and self._running:
             self._runs[self._boot] = LoggedRun(self._now_ms, _int_field(event, "term"))
         elif kind == "stopped":
-            self._add_stop(_int_field(event, "boot"))
+            self._add_stop(_int_field(event, "boot"), is_unsaved=event.get("saved") is False)
         elif kind == "error":
             self._add_death(_truncate_to_printable_line(str(event.get("text"))), is_exact=True)
 
@@ -261,14 +263,16 @@ class _Summarizer:
         self._term, self._last_entry = _int_field(event, "term"), last_entry
         self._begin_run(boot, is_from_stop=False)
 
-    def _add_stop(self, boot: int) -> None:
+    def _add_stop(self, boot: int, *, is_unsaved: bool) -> None:
         """Take a stop. `boot` is 0 for a kvsrv, for a release up to 1.2.0, and if the process had no disk yet."""
         if boot and boot != self._boot:  # the run's start is missing, as after a rotation
             if self._boot:  # a term that was logged so far may be from an earlier disk
                 self._term = 0
             self._begin_run(boot, is_from_stop=True)
         if self._running:
-            self._runs[self._boot] = LoggedRun(self._now_ms, self._runs[self._boot].term, has_stopped=True)
+            self._runs[self._boot] = LoggedRun(
+                self._now_ms, self._runs[self._boot].term, has_stopped=True, is_unsaved=is_unsaved
+            )
 
     def _begin_run(self, boot: int, *, is_from_stop: bool) -> None:
         self._boot, self._boot_ms, self._is_from_stop = boot, self._now_ms, is_from_stop

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.raftlog.types import ZERO_LOG_ID
-from shardkv.tools.inspect.consistency_rules import required_move_steps
+from shardkv.tools.inspect.consistency_rules import recorded_since, required_move_steps
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.read_facts import read_facts, shard_facts_in_state
 from shardkv.tools.inspect.disk.stored_state import open_overlay_replayer
@@ -55,8 +55,9 @@ def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> Consist
     records = newest.stages[-1]
     happened = {gid: _shard_facts_at_log_end(peer, shards) for gid, (peer, _) in ends.items() if peer}
     certainly_has = {gid: _shard_facts_at_log_end(peer, shards) for gid, (_, peer) in ends.items() if peer}
+    since = {gid: recorded_since(gid, [peer.facts], records) for gid, (_, peer) in ends.items() if peer}
     # The groups must have the steps of each change that may be in force.
-    misfits = [*_stale_group_problems(newest.changes, records, {}, certainly_has)]
+    misfits = [*_stale_group_problems(newest.changes, records, {}, certainly_has, since)]
     # While too few controllers are imported to elect one, nothing is certain about them.
     if certain is not None and certain.stages:
         # And whatever a group may have done, the controllers and the other groups must have the steps before it.
@@ -64,7 +65,7 @@ def compare_imported_peers(directories: Mapping[int, Sequence[Path]]) -> Consist
         # `required_move_steps` looks for a shard's source only among these keys. A group is missing in `happened` if
         # its newest peer is not usable.
         misfits += _stale_group_problems(
-            certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has
+            certain.changes, certain.stages[-1], {gid: {} for gid in certainly_has} | happened, certainly_has, since
         )
     return ConsistencyResult(misfits[0] if misfits else "", max(records.posted, records.current), shards)
 
@@ -100,15 +101,14 @@ def _shard_facts_at_log_end(peer: _ImportedPeer, shards: int) -> Mapping[int, Sh
 
 
 def _stale_group_problems(
-    changes: ShardMoves, records: ControllerRecords, happened: ShardsByGroup, has: ShardsByGroup
+    moves: ShardMoves, records: ControllerRecords, happened: ShardsByGroup, has: ShardsByGroup, since: dict[int, float]
 ) -> Iterator[str]:
-    for gid, steps in required_move_steps(changes, records.current, happened).items():
+    for gid, steps in required_move_steps(moves, records.current, happened).items():
         # Nothing is certain about a group with too few imported peers to elect one.
         for shard, step in steps.items() if gid in has else ():
             record, (num, gains, other) = has[gid].get(shard, ShardFacts("absent", 0, 0)), step
-            # A group can miss giving up a shard only if it had it: it still serves it, or `other` has got it from
-            # there.
-            if step.is_missed((record.num, True), record.state == "serving" or bool(other)):
+            # If `other` has got the shard from this group, these disks must have had it.
+            if step.is_missed((record.num, True), 0 if other else since[gid]):
                 done = f"gave it shard {shard}" if gains else f"took shard {shard} from it"
                 got = f"group {other} has got shard {shard} in change {num}, and group {gid} is from before that"
                 yield got if other else f"group {gid} is from before change {num}, which {done}"

@@ -326,8 +326,11 @@ def _controller_facts(view: PeerView, applied: LogId, renewed: bool) -> Row:
         last = stages[-1]["current"]
         stored = (value(config_key(num)) for num in range(1, last + 1))
         history = [unpack_past_config(record) for record in stored if record is not None]
+        joined: dict[int, int] = {}
+        for past in history:
+            joined = {gid: joined.get(gid, past.config.num) for gid in past.config.groups}
         return {
-            "stages": stages,
+            "stages": [stage | {"joined": list(joined.items())} for stage in stages],
             "changes": list(_past_owner_changes(history, unpack_repairs(records[2]))),
             "change_times": _change_times(history, last, records[1]),
         }

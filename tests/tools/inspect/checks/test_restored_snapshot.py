@@ -139,3 +139,28 @@ def test_the_stop_of_a_later_run_does_not_hide_a_crash(tmp_path: Path) -> None:
     write_disks(tmp_path)
     write_event_log(tmp_path, "server-1-0", start_event(1, 1, term=1), start_event(40, 2), {"event": "stopped"})
     assert [peer.crashes for peer in judge([tmp_path]).peers if peer.gid == 1] == [1, 1, 1]
+
+
+def test_stops_that_a_full_disk_could_not_save_are_no_doubt(tmp_path: Path) -> None:
+    write_disks(tmp_path)
+    stop = {"event": "stopped", "time": NOON_MS + 50, "saved": False}
+    for peer in range(3):
+        write_event_log(tmp_path, f"server-1-{peer}", start_event(1, 1, term=1), stop)
+    assert run(tmp_path)[0] == 0 and not any(found.kind == "went-back" for found in judge([tmp_path]).findings)
+
+
+@pytest.mark.parametrize(
+    ("restart_ms", "term", "result"),
+    [(60, 3, "partial"), (60, 4, "partial"), (40, 4, "fine")],
+    ids=["the same term", "both were down", "one crash after the other"],
+)
+def test_unsaved_terms_add_up_only_if_a_majority_lacks_one_that_had_a_leader(
+    tmp_path: Path, restart_ms: int, term: int, result: str
+) -> None:
+    """Peer 0 lacks term 3 until its restart. At 50 ms, peer 1 follows `term`, which it does not save."""
+    restarts = [(restart_ms, 2), (70, term - 1), (70, 2)]
+    write_disks(tmp_path, [[START, journal_record(ms, "start", found, boot=2)] for ms, found in restarts])
+    for peer, (ms, followed) in enumerate([(30, 3), (50, term)]):
+        follows = {"event": "follower", "time": NOON_MS + ms, "term": followed}
+        write_event_log(tmp_path, f"server-1-{peer}", start_event(1, 1, term=1), follows)
+    assert judge([tmp_path]).result == result

@@ -11,12 +11,9 @@ pytestmark = [pytest.mark.virtual, pytest.mark.slow]
 
 IN_CI = (3, 4)
 """Between them, they have a minority of a group, old controllers, an old shard group and a missed move."""
-SEEDS = [seed for seed in range(100) if seed != 83]
-"""Seed 83 shows a fault that is not fixed yet: an old copy of a group goes unnoticed if every shard that it has missed
-has both arrived and left since the copy was made."""
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=() if seed in IN_CI else CAMPAIGN) for seed in SEEDS])
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=() if seed in IN_CI else CAMPAIGN) for seed in range(100)])
 def test_an_answer_is_true_or_its_exit_code_says_that_it_may_not_be(tmp_path: Path, seed: int) -> None:
     counts, faults = check_seed(seed, tmp_path)
     assert not faults, "\n".join(faults)
