@@ -162,7 +162,9 @@ class GroupStateReader:
                 "committed, because the end of a log can have acknowledged writes"
             )
         is_limit = has_stopped and self._query.at_ms is not None
-        if self.sees_every_commit and not is_limit and self._alive_ms + STOP_TIME_TOLERANCE_MS < as_of_ms:
+        # A running group has not ended. It may only have been read before a busy one, whose last write dates the answer.
+        has_ended = not any(disk.shape.running for disk in self.disks.values())
+        if self.sees_every_commit and has_ended and not is_limit and self._alive_ms + STOP_TIME_TOLERANCE_MS < as_of_ms:
             yield self._early_end_warning()
 
     def _cut_entry_files(self) -> list[Path]:

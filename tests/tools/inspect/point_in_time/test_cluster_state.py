@@ -34,7 +34,7 @@ from shardkv.tools.inspect.messages.time_query import (
     ShardAtTime,
     format_iso_time,
 )
-from shardkv.tools.inspect.point_in_time import shard_owners
+from shardkv.tools.inspect.point_in_time import cluster_state, shard_owners
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.inspect.text.time_parser import parse_time
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
@@ -211,6 +211,22 @@ def test_a_whole_group_proves_nothing_about_a_time_after_its_stop(played, quick,
     assert (code, len(rows)) == (3, 2) and "may be incomplete: group 2: the disks end" in said
     assert scan(*places, "--at", at, "--shard", "0") == (0, {A: "old"}, "")
     assert "group 2: the disks end" in scan(*places, "--at", "end")[2]
+
+
+def test_a_running_group_that_is_idle_has_no_early_end(played, quick, monkeypatch):
+    places = *played.late.glob("server-[01]-*"), *played.early.glob("server-2-*")
+    assert "group 2: the disks end" in scan(*places, "--at", "end")[2]
+    ask_each = cluster_state.ask_each
+
+    def as_running(verb, paths):
+        return {
+            path: {**row, "shape": {**row["shape"], "running": True}} for path, row in ask_each(verb, paths).items()
+        }
+
+    # The busy groups go on writing after the command has read the clock.
+    monkeypatch.setattr(cluster_state, "ask_each", as_running)
+    monkeypatch.setattr(cluster_state, "time", SimpleNamespace(time_ns=lambda: parse_time(played.before) * 1_000_000))
+    assert "the disks end" not in scan(*places, "--at", "end")[2]
 
 
 def test_only_a_clean_stop_counts_as_the_end_of_a_group(played, quick, used_disks):
