@@ -212,7 +212,7 @@ async def _poll_once(cluster: RunningCluster, situation: ClusterSituation, goals
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
     health = replace(health, unresolved=found.unresolved, errors=situation.errors)
     if runs_custom_machine(health.rows):  # only its test starts and repairs such a group
-        return health
+        return replace(health, has_custom_machine=True)
     if level_steps := old_level_steps(health, situation.folder):
         situation = replace(situation, nameless=())  # a group gets its identity only after it has risen
     steps = pending_operator_steps(_with_health_states(situation, health, retired, found.old))

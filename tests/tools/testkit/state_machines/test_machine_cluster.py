@@ -44,3 +44,6 @@ def test_status_and_inspect_show_a_healthy_group(tmp_path: Path) -> None:
             assert code == 0 and "group 0: 1 of 1 peers answer" in out and "controller" not in out, out
         code, out = shardkv("inspect", "info", "--connect", address)
         assert code == 0 and "which runs a state machine of your own" in out, out
+
+    code, out = shardkv("status", "--dir", tmp_path)
+    assert code == 1 and "group 0: CANNOT SERVE" in out and "controller" not in out and "shardkv up" not in out, out
