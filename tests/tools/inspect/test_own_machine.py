@@ -116,3 +116,10 @@ def test_the_page_shows_neither_controllers_nor_keys(group: Path, tmp_path: Path
     rest, entries = browser_data(page)
     assert "custom command: take" in str(entries) and "put ticket" not in str(entries)
     assert "Controllers" not in page.read_text() + str(rest)
+    assert rest["configs"] is None  # with an empty list, the page says that the controllers' disks do not show one
+
+
+def test_questions_about_keys_name_the_machine(group: Path) -> None:
+    for words in (["history"], ["scan", "--at", "end"]):
+        code, out, err = run(*words, group)
+        assert (code, out) == (3, "") and err.count("state machine of your own") == 1 and "shard " not in err, err

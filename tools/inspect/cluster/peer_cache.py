@@ -6,6 +6,7 @@ from __future__ import annotations
 from functools import cached_property
 from pathlib import Path
 
+from shardkv.tools.common.failure import EXIT_UNREACHABLE
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts, short_labels
 from shardkv.tools.inspect.cluster.discovery import InspectScope
 from shardkv.tools.inspect.cluster.event_log import read_event_log
@@ -15,6 +16,7 @@ from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings, token_names_of
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
+from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 
 
 class PeerCache:
@@ -40,6 +42,12 @@ class PeerCache:
         self.agreeing: set[int] = set()
         """The groups whose disks a query has already compared in all shared entries, and found equal."""
         self._groups: dict[int, GroupHistory] = {}
+
+    def refuse_custom_machine(self) -> None:
+        """Raise `Unreadable` if a peer runs a user's own state machine, which has no keys to ask about."""
+        for place, head in self.heads.items():
+            if head.has_custom_machine:
+                raise Unreadable(place, CUSTOM_STATE_MACHINE_NOTE, EXIT_UNREACHABLE)
 
     def places_of(self, gid: int) -> list[Path]:
         """Return the readable places of a group."""

@@ -47,6 +47,7 @@ def list_recent_writes(
     disks = disks or AvailableDisks(discover_peers([path]))
     heads, errors = disks.heads, list(disks.errors.values())
     check_same_cluster(list(heads.values()), EXIT_UNREACHABLE)
+    disks.refuse_custom_machine()
     # Group 0 is the controllers, or the kvsrv that stands in for them.
     if not any(head.gid for head in heads.values()):
         for place, head in heads.items():

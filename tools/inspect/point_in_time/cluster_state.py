@@ -149,6 +149,7 @@ class _ClusterQuery:
             if not path.exists():
                 fail(f"{path} does not exist", EXIT_UNREACHABLE)
         self._available = AvailableDisks(discover_peers(paths))
+        self._available.refuse_custom_machine()
         self._disks = self._read_disk_ends()
         self._group_0 = GroupStateReader(0, self._disks_of_group(0), query) if self._disks_of_group(0) else None
         self._controllers = self._read_controllers(query.at_ms)

@@ -195,7 +195,7 @@ function details(one) {
     ]),
     ...valuesOf(one),
     element("h4", "Peers"), facts(holdersOf(entry)),
-    element("h4", "Configuration"), facts([...configurationOf(one), ["Voters", votersOf(entry)]]),
+    element("h4", "Configuration"), facts([...configs ? configurationOf(one) : [], ["Voters", votersOf(entry)]]),
   ];
 }
 

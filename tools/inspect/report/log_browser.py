@@ -58,6 +58,7 @@ def log_browser(
     partial = (
         f"{left_out:,} older entries are not listed or searched. `{command('shardkv inspect log', *paths)}` has all."
     )
+    has_controllers = not any(trace.head.has_custom_machine for trace in traces)
     rest = {
         "limits": [*map(escape_unprintable, dict.fromkeys(excerpt.limits)), KEY_FILTER_LIMIT_NOTE],
         "partial": partial if left_out > 0 else "",
@@ -65,7 +66,7 @@ def log_browser(
         "disks": [_encode_disk(trace, traces) for trace in logs],
         "events": [*_encode_events(events), *_incident_markers(incidents)],
         # A configuration whose entry is not known to be committed may never have counted.
-        "configs": [_encode_config(config) for config in configs if config.committed],
+        "configs": [_encode_config(config) for config in configs if config.committed] if has_controllers else None,
     }
     packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(excerpt.entries)}]]".encode())).decode()
     style, markup, script = (Path(__file__).with_suffix(end).read_text("utf-8") for end in (".css", ".html", ".js"))
