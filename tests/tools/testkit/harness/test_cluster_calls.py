@@ -58,6 +58,12 @@ async def test_a_one_way_cut_lets_entries_out_and_no_acknowledgement_in(shardkv_
         assert len({(await cluster.disk(peer)).last for peer in PEERS}) == 1
 
 
+async def test_the_operator_is_the_author_of_a_tests_changes(shardkv_both):
+    async with shardkv_both(**ONE | {"groups": 2}) as cluster:
+        await cluster.controller_client().leave([2])
+        assert [change.by for change in (await cluster.disks()).changes()] == ["the operator"] * 2
+
+
 async def test_slow_links_and_disks_delay_writes_and_changes_until_they_are_healed(shardkv_both):
     async with shardkv_both(**ONE | {"groups": 2, "replicas": 2}) as cluster, cluster.client(deadline_s=60) as kv:
 
