@@ -43,7 +43,7 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
     Example: shardkv inspect config-history shardkv-data
     --json: one object per configuration: num posted_ms in_force_ms request client seq source committed groups shards
     finished cancelled (why, or "") cancelled_ms stayed moves_known repair note
-    moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}]
+    moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}] (null if not known)
     status by joined left configuration {num shards groups} posted_index posted_term posted_leader
     in_force_index in_force_term in_force_leader peers {name: log, snapshot, missing or unknown}.
     """
@@ -61,8 +61,8 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
 
 def _config_row(config: Configuration, change: ConfigChange) -> Row:
     row = {key: value for key, value in asdict(config).items() if key != "previous"}
-    # Where both have a key, scripts expect the form of `config`: moves with their times, and "" for no request.
-    row |= {key: value for key, value in vars(change).items() if key not in row}
+    # The moves of `config` have their times too.
+    row |= vars(change) | {"moves": None if change.moves is None else row["moves"]}
     return row | {"configuration": {key: row[key] for key in ("num", "shards", "groups")}, "peers": dict(change.peers)}
 
 

@@ -70,7 +70,7 @@ def test_each_configuration_is_told_with_its_times_and_request(tmp_path: Path) -
     found = history(PeerBuilder(0, controllers(), 6, gid=0).write(tmp_path))
     assert [(c["num"], c["posted_ms"] - NOON_MS, c["in_force_ms"] - NOON_MS, c["request"]) for c in found] == [
         (1, 0, 1000, "0102"),
-        (2, 2000, 3000, ""),
+        (2, 2000, 3000, None),
     ]
     assert [(c["source"], c["committed"]) for c in found] == [("log", True)] * 2
     assert [(m["shard"], m["source"], m["target"]) for m in found[0]["moves"]] == [(s, 0, 1) for s in range(4)]
@@ -100,7 +100,7 @@ def test_a_post_that_lost_the_race_is_no_configuration(tmp_path: Path) -> None:
     other = FIRST.move(0, 1)
     entries = [*controllers(), command(7, 2, put_next_config(other, 1, b"\xff"), time_ms=NOON_MS + 9000)]
     found = history(PeerBuilder(0, entries, 7, gid=0).write(tmp_path))
-    assert [c["request"] for c in found] == ["0102", ""]
+    assert [c["request"] for c in found] == ["0102", None]
     assert tuple(found[1]["shards"]) == SECOND.shards
 
 
@@ -148,6 +148,9 @@ def test_a_repair_skips_numbers_and_allows_installs_in_its_post(tmp_path: Path, 
     assert (change.num, change.status, change.left) == (103, "running", left)
     assert (change.posted_index, change.in_force_index) == (8, None)
     assert list(change.peers.values()) == ["log", "log", "missing"]
+    row = json.loads(run("config-history", "--json", tmp_path)[1].splitlines()[-1])
+    assert row["request"] is change.request is None
+    assert (row["moves"] is None) == (change.moves is None) == (kind == "rebuild")
 
 
 def changes(folder: Path) -> list[str]:
