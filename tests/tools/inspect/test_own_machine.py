@@ -123,3 +123,27 @@ def test_questions_about_keys_name_the_machine(group: Path) -> None:
     for words in (["history"], ["scan", "--at", "end"]):
         code, out, err = run(*words, group)
         assert (code, out) == (3, "") and err.count("state machine of your own") == 1 and "shard " not in err, err
+
+
+def test_it_has_no_history_of_configurations(group: Path) -> None:
+    code, _, err = run("config-history", group)
+    assert code == 2 and "state machine of your own" in err
+
+
+def test_lost_vouches_only_for_a_whole_group_with_one_history(group: Path, tmp_path: Path) -> None:
+    assert run("lost", group)[:2] == (0, "These disks hold no committed write that the cluster has lost.\n")
+    assert run("lost", first_peer(group))[0] == 3
+
+    copy = shutil.copytree(group, tmp_path / "copy")
+    code, out, _ = run("lost", group, first_peer(copy))
+    assert code == 3 and "was not compared" in out, out
+
+    counter = itertools.count()
+
+    class Unsteady(Last):
+        def execute(self, txn, command):
+            return super().execute(txn, b"%d" % next(counter))
+
+    gid = disks.open(group).peers[first_peer(group).name].gid
+    code, out, _ = run("lost", write_group(tmp_path / "unsteady", gid, Unsteady))
+    assert code == 3 and f"which state of group {gid} is right" in out, out

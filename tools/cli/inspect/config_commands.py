@@ -47,7 +47,9 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
     status by joined left configuration {num shards groups} posted_index posted_term posted_leader
     in_force_index in_force_term in_force_leader peers {name: log, snapshot, missing or unknown}.
     """
-    _, groups, worst = read_traces_or_exit(directories)
+    traces, groups, worst = read_traces_or_exit(directories)
+    if any(trace.head.has_custom_machine for trace in traces):
+        fail("these peers run a state machine of your own, and so have no configurations", EXIT_USAGE)
     if 0 not in groups:
         fail("none of these peers is a controller: only group 0 has the configurations", EXIT_USAGE)
     configs = configurations(groups)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -105,7 +105,12 @@ def read_facts(directory: Path, with_state: bool = True) -> Row:
         if "log" not in peer.engines:
             with peer.view() as view:
                 return peer_facts(peer, view)
-        if with_state:
+        if with_state and peer.has_custom_machine:
+            with suppress(StoreError, CodecError), ExitStack() as stack:
+                log, meta = peer.begin_reads(stack)
+                assert log is not None, "a state with slots has a log"
+                return custom_machine_facts(peer, log, meta, None)
+        elif with_state:
             with suppress(StoreError, CodecError), peer.view() as view:
                 return peer_facts(peer, view)
         with peer.log.read() as log:

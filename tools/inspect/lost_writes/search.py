@@ -28,7 +28,7 @@ from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, fail
 from shardkv.tools.common.recovery_text import may_include_shard, parse_shard_origin
 from shardkv.tools.common.words import join_words, pluralize
-from shardkv.tools.inspect.checks.doubts import Doubt, mismatch_doubts
+from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, mismatch_doubts, open_doubts
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.checks.replica_check import have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -58,6 +58,7 @@ from shardkv.tools.inspect.lost_writes.precheck import (
 )
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, quote_bytes
 from shardkv.wire.shard_copy import counter_base_of_config, is_without_counter_jump
 
@@ -176,7 +177,11 @@ class _LostWriteSearch:
         self.sides: dict[int, InspectedDisk] = {}
         self.sure: set[int] = set()
         """The groups whose representative log is confirmed by a majority."""
-        self._choose_representatives()
+        if any(group.has_custom_machine for group in self.members.groups.values()):
+            # Its commands name no keys, so a loss can only be told from the disks as a whole.
+            self.limits += open_doubts(AvailableDisks(scope).cluster_doubts())
+        else:
+            self._choose_representatives()
         for disk in filter(self._may_miss_cut_entries, disks):
             self.limits += map(format_omitted_note, list_cut_entry_files(disk.place))
 
@@ -228,6 +233,9 @@ class _LostWriteSearch:
                 # compared.
                 if len(disks) == 1 or disk.owner.gid > 0:
                     self.limits.append(f"{disk.place} has no log, and was not compared")
+            elif disk.facts.own_machine:
+                if not self._is_member(PeerLog(disk, disk.facts, disk.facts.shape)):
+                    self.limits.append(f"{disk.place} was not compared: its {CUSTOM_STATE_MACHINE_NOTE}")
             elif disk.owner.gid:
                 yield PeerLog(disk, disk.facts, disk.facts.shape)
 
