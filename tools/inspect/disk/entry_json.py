@@ -97,6 +97,14 @@ def decode_entry_operations(entry: Entry, machine: str | None = None) -> Sequenc
     return [decoded_operation(one) if machine is None else DecodedOperation(one, None) for one in operations]
 
 
+def operations_of(entry: Entry, machine: str | None = None) -> Sequence[DecodedOperation]:
+    """Return the operations of `entry`. An entry that is not a command has none, and neither has an undecodable one,
+    whose clients got an error."""
+    with suppress(CodecError):
+        return decode_entry_operations(entry, machine) if entry.kind is EntryKind.COMMAND else []
+    return []
+
+
 def decoded_operation(operation: Operation) -> DecodedOperation:
     """Decode an operation's command, or note why that fails."""
     try:
@@ -116,13 +124,12 @@ def keys_in(command: Command | None) -> list[bytes]:
 
 def hide_token_verifiers(entry: Entry, style: DisplayStyle) -> Entry:
     """Return `entry` with the verifiers of access tokens masked. Only the controllers' command entries are changed."""
-    if not style.controller or entry.kind is not EntryKind.COMMAND:
+    if not style.controller:
         return entry
     data = entry.data
-    with suppress(CodecError):
-        for _, command, _ in decode_entry_operations(entry, style.machine):
-            if isinstance(command, Put):
-                data = data.replace(command.value, mask_token_verifiers(command.value))
+    for _, command, _ in operations_of(entry, style.machine):
+        if isinstance(command, Put):
+            data = data.replace(command.value, mask_token_verifiers(command.value))
     return entry._replace(data=data)
 
 

@@ -9,7 +9,7 @@ that happens, and which entries are gone.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -33,11 +33,11 @@ from shardkv.raftlog.storage import (
     read_log_base,
     state_tables,
 )
-from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, Entry, EntryKind, LogId
+from shardkv.raftlog.types import RESTORED_GROUP_BASE_LOG_ID, Entry, LogId
 from shardkv.store.engine import CorruptRecord, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.copies.export import import_peer
-from shardkv.tools.inspect.disk.entry_json import DecodedOperation, decode_entry_operations
+from shardkv.tools.inspect.disk.entry_json import operations_of
 from shardkv.tools.inspect.disk.entry_text import format_outcome
 from shardkv.tools.inspect.disk.lazy_replay import DeferredReplay, Replay
 from shardkv.tools.inspect.disk.operation_effects import apply
@@ -451,14 +451,6 @@ def apply_for_outcomes(step: ReplayStep) -> list[Row | None]:
     found: list[Row | None] = [apply(player, one.operation, one.command).outcome() for one in operations_of(step.entry)]
     player.flush()
     return found
-
-
-def operations_of(entry: Entry) -> Sequence[DecodedOperation]:
-    """Return the operations of `entry`. An entry that is not a command has none, and neither has an undecodable one,
-    whose clients got an error."""
-    with suppress(CodecError):
-        return decode_entry_operations(entry) if entry.kind is EntryKind.COMMAND else []
-    return []
 
 
 def outcome_from_session(later: PeerView, operation: Operation, command: Command | None) -> Row | None:

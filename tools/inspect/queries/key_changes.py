@@ -9,11 +9,11 @@ from contextlib import suppress
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.machine.versioned import StoredRow
 from shardkv.raftlog.codec import CodecError, loads_stored
-from shardkv.tools.inspect.disk.entry_json import DisplayStyle, salted_hash_and_length, to_json_value
+from shardkv.tools.inspect.disk.entry_json import DisplayStyle, operations_of, salted_hash_and_length, to_json_value
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply
 from shardkv.tools.inspect.disk.stored_state import Replayer
 from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
-from shardkv.tools.inspect.queries.full_replay import ReplayStep, apply_for_outcomes, operations_of
+from shardkv.tools.inspect.queries.full_replay import ReplayStep, apply_for_outcomes
 from shardkv.tools.inspect.text.controller_records import format_record
 from shardkv.tools.inspect.text.formatting import BROWSER_VALUE_MAX_BYTES, Row, format_multiline
 

@@ -20,7 +20,13 @@ from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.storage import CorruptLog
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.store.engine import CorruptRecord, StoreError
-from shardkv.tools.inspect.disk.entry_json import DecodedOperation, DisplayStyle, decoded_operation, describe_operation
+from shardkv.tools.inspect.disk.entry_json import (
+    DecodedOperation,
+    DisplayStyle,
+    decoded_operation,
+    describe_operation,
+    operations_of,
+)
 from shardkv.tools.inspect.disk.entry_source import EntrySource
 from shardkv.tools.inspect.disk.entry_text import (
     CHUNK_KEY_ROW_TAG,
@@ -47,7 +53,6 @@ from shardkv.tools.inspect.queries.full_replay import (
     FullReplay,
     PeerExtent,
     ReplayStep,
-    operations_of,
     outcome_from_session,
     read_extent,
 )

@@ -16,14 +16,14 @@ from shardkv.machine.shards import ShardRecord, State, arrival_config_num, shard
 from shardkv.raftlog.types import Entry
 from shardkv.store.records import prefix_stop
 from shardkv.tools.backup.source import PeerStateShardRows, checked_rows
-from shardkv.tools.inspect.disk.entry_json import decoded_operation
+from shardkv.tools.inspect.disk.entry_json import decoded_operation, operations_of
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply, shard_for
 from shardkv.tools.inspect.disk.peer_directory import open_peer
 from shardkv.tools.inspect.disk.readable_entries import entry_digest
 from shardkv.tools.inspect.disk.shard_count import shard_count
 from shardkv.tools.inspect.disk.stored_state import Replayer, open_overlay_replayer
 from shardkv.tools.inspect.disk.token_names import author_display_name
-from shardkv.tools.inspect.queries.full_replay import FullReplay, ReplayStep, operations_of
+from shardkv.tools.inspect.queries.full_replay import FullReplay, ReplayStep
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import (
     Command,

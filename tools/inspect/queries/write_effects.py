@@ -20,10 +20,10 @@ from shardkv.ctrler.repairs import REPAIRS_KEY, unpack_repairs
 from shardkv.machine.versioned import StoredRow
 from shardkv.store.engine import StoreError
 from shardkv.tools.common.client_calls import request_digest
-from shardkv.tools.inspect.disk.entry_json import DecodedOperation
+from shardkv.tools.inspect.disk.entry_json import DecodedOperation, operations_of
 from shardkv.tools.inspect.disk.operation_effects import AppliedOperation, apply
 from shardkv.tools.inspect.disk.peer_directory import open_peer
-from shardkv.tools.inspect.queries.full_replay import FullReplay, ReplayStep, operations_of
+from shardkv.tools.inspect.queries.full_replay import FullReplay, ReplayStep
 from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.wire.protocol import Command, KeyCommand, Put
