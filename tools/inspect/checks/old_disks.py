@@ -13,6 +13,7 @@ from shardkv.tools.inspect.cluster.group_history import TAIL_ENTRIES_TO_COMPARE,
 from shardkv.tools.inspect.cluster.peer_cache import PeerCache
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each_or_empty, ask_or_empty
 from shardkv.tools.inspect.messages.commit_proof import LogShape
+from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.text.formatting import Row
 
 MAX_KEYS_ONLY_ON_OLD_DISK = 100_000
@@ -57,7 +58,7 @@ def compare_old_disk(place: Path, peers: PeerCache) -> OldDiskWrites:
     if not survey.get("shape") or gid not in peers.gids or not peers.group(gid).shapes:
         return OldDiskWrites(place, gid, None)
 
-    old, group = LogShape.from_row(survey["shape"]), peers.group(gid)
+    old, group = from_json(LogShape, survey["shape"]), peers.group(gid)
     kept_from = min(first_kept_index(group.retained_ranges[name], log) for name, log in group.shapes.items())
     extends_past = (
         1 < kept_from <= old.last.index + 1 and first_kept_index(ask_or_empty("kept", place), old) < kept_from

@@ -18,7 +18,7 @@ from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each_or_empty, is_address, read_log_text_blocks
 from shardkv.tools.inspect.messages.commit_proof import CommitProof, CommitStatus, LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
-from shardkv.tools.inspect.messages.json_lines import Elected, EntryEvent, MembersChanged
+from shardkv.tools.inspect.messages.json_lines import Elected, EntryEvent, MembersChanged, from_json
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -184,7 +184,7 @@ class GroupHistory:
             for name, place in self.places.items():
                 found = answers[place]
                 if found.get("shape") and (found["cluster"], found["gid"]) == (self._cluster, self.gid):
-                    self._shapes[name] = LogShape.from_row(found["shape"])
+                    self._shapes[name] = from_json(LogShape, found["shape"])
         return self._shapes
 
     def shape_at(self, place: Path) -> LogShape | None:

@@ -33,7 +33,7 @@ from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.checks.replica_check import have_forked
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import committed_config
-from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback, read_disk_facts, refresh_facts
+from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts, refresh_facts
 from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
 from shardkv.tools.inspect.cluster.event_log import read_event_log
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
@@ -58,6 +58,7 @@ from shardkv.tools.inspect.lost_writes.precheck import (
 )
 from shardkv.tools.inspect.messages.commit_proof import CommitProof
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.messages.progress import ProgressCallback, no_progress
 from shardkv.tools.inspect.text.fixed_phrases import CUSTOM_STATE_MACHINE_NOTE
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers, quote_bytes
 from shardkv.wire.shard_copy import counter_base_of_config, is_without_counter_jump
@@ -106,7 +107,7 @@ class LostWrites:
     """Warnings, as sentences, about what the search could not check or decide."""
 
 
-def lost_writes(paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None) -> LostWrites:
+def lost_writes(paths: Iterable[Path], progress: ProgressCallback = no_progress) -> LostWrites:
     """Find the lost writes in directories of clusters and peers. Whatever cannot be read is listed in the result's
     `limits`.
 

@@ -25,8 +25,6 @@ from operator import itemgetter
 from typing import Literal
 
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId
-from shardkv.tools.inspect.messages.json_lines import from_json
-from shardkv.tools.inspect.text.formatting import Row
 
 CommitStatus = Literal["yes", "no", "unknown"]
 
@@ -50,11 +48,6 @@ class LogShape:
     voters: tuple[tuple[int, int], ...]
     counts: bool = True
     running: bool = False
-
-    @classmethod
-    def from_row(cls, row: Row) -> LogShape:
-        """Build a shape from its JSON."""
-        return from_json(cls, row)
 
     @property
     def last(self) -> LogId:

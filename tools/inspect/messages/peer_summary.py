@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId
 from shardkv.tools.inspect.messages.commit_proof import LogShape
@@ -47,10 +47,7 @@ class PeerSummary:
     @staticmethod
     def from_row(row: Row) -> PeerSummary:
         """Build a summary from the object of `peer_info.peer_summary`."""
-        known = from_json(
-            PeerSummary, {key: value for key, value in row.items() if value is not None and key != "shape"}
-        )
-        return replace(known, shape=LogShape.from_row(row["shape"])) if "shape" in row else known
+        return from_json(PeerSummary, {key: value for key, value in row.items() if value is not None})
 
     @property
     def durable_commit(self) -> int:

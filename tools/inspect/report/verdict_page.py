@@ -15,7 +15,6 @@ from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, format_doubts
 from shardkv.tools.inspect.checks.findings import Verdict
 from shardkv.tools.inspect.checks.incident import Incident, distinct_incidents, is_folded, rank_incidents
-from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.group_history import group_histories
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, old_disk_traces, readable_traces
@@ -28,7 +27,7 @@ from shardkv.tools.inspect.cluster.scenario_record import (
 from shardkv.tools.inspect.history.write_activity import WriteActivity, read_activity
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS
 from shardkv.tools.inspect.incidents.unusual_writes import MIN_KEYS_FOR_INCIDENT, mass_write_incidents
-from shardkv.tools.inspect.messages.progress import no_progress
+from shardkv.tools.inspect.messages.progress import ProgressCallback, no_progress
 from shardkv.tools.inspect.report.call_effects import join_calls_with_logs
 from shardkv.tools.inspect.report.calls_page import page_with_calls
 from shardkv.tools.inspect.report.failed_test_page import failure_moment

@@ -28,12 +28,13 @@ from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.replica_check import compare_replicas, revise_rollback_advice
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
-from shardkv.tools.inspect.cluster.collect_facts import ProgressCallback, read_disk_facts, refresh_facts, verify_disks
+from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts, refresh_facts, verify_disks
 from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
 from shardkv.tools.inspect.cluster.event_log import EventLogSummary, drop_false_stale_starts, read_event_log
 from shardkv.tools.inspect.cluster.reader_client import is_address
 from shardkv.tools.inspect.incidents.collect import collect_incidents
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
+from shardkv.tools.inspect.messages.progress import ProgressCallback, no_progress
 from shardkv.tools.inspect.text.formatting import Row
 from shardkv.tools.inspect.text.full_journals import describe_full_journals
 from shardkv.tools.inspect.timeline.peer_runs import PeerRun
@@ -68,7 +69,7 @@ class _CheckInputs:
         return self.members.groups.values()
 
 
-def judge(paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None) -> Verdict:
+def judge(paths: Iterable[Path], progress: ProgressCallback = no_progress) -> Verdict:
     """Run all checks on `paths`, and return the verdict. A path is the directory of a cluster, a peer or an embedded
     store, or the address of a running peer.
 
@@ -354,7 +355,7 @@ def compare_group(places: Sequence[Path]) -> tuple[ReplicaGroup, list[Finding]]:
 
 
 def verify_places(
-    paths: Iterable[Path], progress: ProgressCallback = lambda done, total: None
+    paths: Iterable[Path], progress: ProgressCallback = no_progress
 ) -> tuple[list[Row], Verdict, list[str]]:
     """Run all checks on `paths`, and return the result for `verify`: a row for each place, the verdict, and a
     sentence for each group whose disks may be old copies.
