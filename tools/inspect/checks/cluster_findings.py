@@ -36,9 +36,8 @@ def stale_group(group: ReplicaGroup, missed: list[tuple[int, RequiredMoveStep]],
     moved = format_noun_with_numbers("shard", [shard for shard, _ in missed])
     text = f"it is older than the other groups: it has missed the moves of {moved}"
     cause = GROUP_ROLLBACK_CAUSE + ("" if with_controllers else ", or a change was cancelled with --accept-loss")
-    suspects = tuple(disk.label for disk in group.disks)
     advice = f"{RESTORE_NEWEST_ADVICE.format(group.place)}, or all groups from one backup."
-    return Finding("fault", "old-group", group.place, text, suspects, tuple(evidence), cause, advice)
+    return Finding("fault", "old-group", group.place, text, group.labels, tuple(evidence), cause, advice)
 
 
 def _stale_controllers_advice(controllers: ReplicaGroup) -> str:
@@ -62,7 +61,7 @@ def controllers_before_rebuild(controllers: ReplicaGroup, later: Sequence[int]) 
     """Report controllers that date from before a rebuild: the groups in `later` have seen a higher epoch."""
     text = "the controllers are older than the last rebuild: the groups refuse them"
     evidence = tuple(f"group {gid} has obeyed controllers of a later epoch" for gid in later)
-    suspects = tuple(disk.label for disk in controllers.disks)
+    suspects = controllers.labels
     advice = _stale_controllers_advice(controllers)
     return Finding("fault", "old-group", controllers.place, text, suspects, evidence, GROUP_ROLLBACK_CAUSE, advice)
 

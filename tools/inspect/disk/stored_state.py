@@ -51,6 +51,7 @@ from shardkv.tools.inspect.disk.peer_directory import NothingToRead, OpenPeer, P
 from shardkv.tools.inspect.disk.readable_entries import DamageSkippingTxn, index_range
 from shardkv.tools.inspect.disk.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.disk.token_names import mask_token_verifiers
+from shardkv.tools.inspect.messages.time_query import KeyRange
 from shardkv.tools.inspect.text.formatting import (
     CLIENT_ID_HEX_DIGITS,
     Row,
@@ -393,11 +394,8 @@ def scan_rows(
         )
     txn = DamageSkippingTxn(state_view.txn)
     state_view = replace(state_view, txn=txn)
-    prefix_end = prefix_stop(bytes.fromhex(prefix))
-    first = max(bytes.fromhex(prefix), bytes.fromhex(start))
-    last = min(
-        (one for one in (prefix_end, None if stop is None else bytes.fromhex(stop)) if one is not None), default=None
-    )
+    bounds = KeyRange(bytes.fromhex(start), None if stop is None else bytes.fromhex(stop))
+    first, last, _ = bounds.within(bytes.fromhex(prefix))
     streams = [
         _scan_shard(state_view, number, record, first, last) for number, record in held_shards(state_view, shard)
     ]

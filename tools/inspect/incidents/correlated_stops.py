@@ -21,7 +21,7 @@ SAME_CRASH_WINDOW_MS = 1000
 T = TypeVar("T")
 
 
-def _split_at_pauses(items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> list[list[T]]:
+def split_at_pauses(items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> list[list[T]]:
     """Sort items by time, and split them at each pause that is longer than `pause_ms`."""
     found: list[list[T]] = []
     for item in sorted(items, key=time_of):
@@ -42,8 +42,8 @@ def cluster_shutdowns(groups: Sequence[GroupJournals]) -> list[tuple[float, floa
         # An idle peer that was killed later has no later line either, so most groups must show a stop.
         if 2 * sum(any(run.has_stopped for run in runs) for runs in latest) > len(latest):
             stopped = [run for runs in latest for run in runs if run.has_stopped]
-            stops = _split_at_pauses((run.alive_ms for run in stopped), float, SAME_SHUTDOWN_WINDOW_MS)
-            starts = _split_at_pauses((run.restart_ms for run in stopped), float, SAME_SHUTDOWN_WINDOW_MS)
+            stops = split_at_pauses((run.alive_ms for run in stopped), float, SAME_SHUTDOWN_WINDOW_MS)
+            starts = split_at_pauses((run.restart_ms for run in stopped), float, SAME_SHUTDOWN_WINDOW_MS)
             found.add((float(stops[-1][0]), starts[0][-1] + MAX_LEADER_LOSS_DETECTION_MS))
     return sorted(found)
 
@@ -60,7 +60,7 @@ def correlated_crashes(groups: Sequence[GroupJournals]) -> Iterator[Incident]:
     gids = {run: group.gid for group in groups for run in group.runs if run.has_crashed}
     joint: list[list[PeerRun]] = []
     blackouts = (some for group in groups for some in _whole_group_crashes(group))
-    for chain in _split_at_pauses(blackouts, _first_restart_ms, SAME_SHUTDOWN_WINDOW_MS):
+    for chain in split_at_pauses(blackouts, _first_restart_ms, SAME_SHUTDOWN_WINDOW_MS):
         whole = [run for some in chain for run in some]
         joint += [whole] if _crashes_overlap(whole) else chain
     # A last run that ended with an error is a fault of the verdict, and so an incident of its own.
@@ -70,7 +70,7 @@ def correlated_crashes(groups: Sequence[GroupJournals]) -> Iterator[Incident]:
     joint = [some for some in joint if len(some) > 1]
     # Within one group, crashes that the others have seen are an outage, or were survived.
     missed = (run for run in set(gids).difference(*joint) if _missed_ms(run) < inf)
-    for some in _split_at_pauses(missed, _missed_ms, SAME_CRASH_WINDOW_MS):
+    for some in split_at_pauses(missed, _missed_ms, SAME_CRASH_WINDOW_MS):
         if len({gids[run] for run in some}) > 1 and _crashes_overlap(some):
             joint.append(some)
     yield from (_crash_incident(some, {gids[run] for run in some}, members) for some in joint)

@@ -24,6 +24,7 @@ from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_activity import TIME_BUCKET_MS, TimeBucket, WriteActivity
 from shardkv.tools.inspect.history.write_run_names import undo_command
 from shardkv.tools.inspect.history.write_runs import MAX_PAUSE_IN_RUN_MS, MAX_PUT_TO_LOAD_GAP_MS, list_runs
+from shardkv.tools.inspect.incidents.correlated_stops import split_at_pauses
 from shardkv.tools.inspect.messages.progress import ProgressCallback, sub_progress
 from shardkv.tools.inspect.text.formatting import format_duration, quote_bytes
 
@@ -81,13 +82,8 @@ def _periods_to_replay(activity: WriteActivity) -> list[tuple[int, int]]:
 
 def _busy_periods(ticks: Sequence[TimeBucket]) -> Iterator[tuple[int, int]]:
     """Yield the periods whose requests name enough keys for a large run. No run crosses the edge of a period."""
-    bursts: list[list[TimeBucket]] = []
-    for tick in ticks:
-        if tick.has_deletes or tick.has_loads:
-            if not bursts or tick.time_ms - bursts[-1][-1].time_ms > MAX_PAUSE_IN_RUN_MS + TIME_BUCKET_MS:
-                bursts.append([])
-            bursts[-1].append(tick)
-    for burst in bursts:
+    bulk = (tick for tick in ticks if tick.has_deletes or tick.has_loads)
+    for burst in split_at_pauses(bulk, _TIME_OF_BUCKET, MAX_PAUSE_IN_RUN_MS + TIME_BUCKET_MS):
         # The single puts around a load are part of it.
         since_ms = burst[0].time_ms - MAX_PUT_TO_LOAD_GAP_MS
         until_ms = burst[-1].time_ms + TIME_BUCKET_MS + MAX_PUT_TO_LOAD_GAP_MS

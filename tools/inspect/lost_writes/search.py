@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 
 from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
@@ -281,7 +282,8 @@ class _LostWriteSearch:
         lost = _LostWriteCollection(self, "lost")
         kept = _LostWriteCollection(self, "kept")
         unserved = []
-        for shard, segments in groupby(sorted(self.database.segments, key=_shard_of_segment), key=_shard_of_segment):
+        by_shard = attrgetter("shard")
+        for shard, segments in groupby(sorted(self.database.segments, key=by_shard), key=by_shard):
             if not self._compare_segments(list(segments), lost, kept):
                 unserved.append(shard)
         if unserved:
@@ -627,10 +629,6 @@ def _retired_group_caveats(group: ReplicaGroup) -> Iterator[str]:
 def _gid_of_disk(disk: InspectedDisk) -> int:
     assert disk.owner is not None
     return disk.owner.gid
-
-
-def _shard_of_segment(segment: HistorySegment) -> int:
-    return segment.shard
 
 
 class _LostWriteCollection(Collection[LostWrite]):

@@ -11,7 +11,7 @@ from pathlib import Path
 from zlib import crc32
 
 from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, compute_checkpoint, undo_records_leading_to
-from shardkv.raftlog.codec import dumps_interrupt_safe, loads_stored, pack_entry
+from shardkv.raftlog.codec import dumps_interrupt_safe, loads_stored, pack_entry, read_head
 from shardkv.raftlog.types import Entry
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
@@ -66,7 +66,7 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
         for piece in undo_records_leading_to(DiskFiles(peer.directory / PAST_DIR_NAME), stored):
             # The other frames of a piece, such as its old rows, hold no entries.
             for payload in (payload for kind, payload in reversed(piece.frames) if kind == FrameKind.ENTRIES):
-                head_bytes, count = _parse_cbor_array_head(payload)
+                _, count, head_bytes = read_head(payload, 0)
                 first = last - count + 1
                 if bisect_right(edges, first) == bisect_right(edges, last):
                     yield first, count, payload[head_bytes:]
@@ -79,13 +79,3 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
                 if last < edges[0]:
                     return
     yield from logged(low, last)  # the log may reach further back than the recent past
-
-
-def _parse_cbor_array_head(frame: bytes) -> tuple[int, int]:
-    """Return the size in bytes of the CBOR array header at the start of `frame`, and the number of items in the
-    array."""
-    if frame[0] < 0x98:  # a count below 24 is part of the first byte
-        return 1, frame[0] - 0x80
-    # After 0x98 the count has one byte, and after 0x99 two. No frame has more entries (`peer.past.MAX_FRAME_ITEMS`).
-    head_bytes = 2 if frame[0] == 0x98 else 3
-    return head_bytes, int.from_bytes(frame[1:head_bytes], "big")

@@ -16,7 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from itertools import islice
+from heapq import merge
+from itertools import groupby, islice
+from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -379,21 +381,15 @@ def _differing_rows(
 
     The key is given without its prefix from `scopes`. A missing row has the payload None.
     """
-    streams = [view.scan(table, scope, prefix_stop(scope)) for view, scope in zip(views, scopes, strict=True)]
-    heads = [next(stream, None) for stream in streams]
-    while True:
-        keys = [head[0][versioned.SHARD_KEY_PREFIX_BYTES :] for head in heads if head is not None]
-        if not keys:
-            return
-        # Both scans are sorted, so a side that is not at the lowest key lacks that key.
-        key = min(keys)
-        payloads: list[bytes | None] = [None, None]
-        for side, head in enumerate(heads):
-            if head is not None and head[0][versioned.SHARD_KEY_PREFIX_BYTES :] == key:
-                payloads[side] = head[1]
-                heads[side] = next(streams[side], None)
-        if payloads[0] != payloads[1]:
-            yield key, payloads[0], payloads[1]
+
+    def rows(side: int) -> Iterator[tuple[bytes, int, bytes]]:
+        scope = scopes[side]
+        return ((key[len(scope) :], side, row) for key, row in views[side].scan(table, scope, prefix_stop(scope)))
+
+    for key, found in groupby(merge(rows(0), rows(1)), key=itemgetter(0)):
+        payloads = {side: payload for _, side, payload in found}
+        if payloads.get(0) != payloads.get(1):
+            yield key, payloads.get(0), payloads.get(1)
 
 
 def _shard_text(record: ShardRecord) -> str:

@@ -92,14 +92,9 @@ def _add_election_edges(group: Sequence[PeerTrace], hosts: dict[str, list[HostEv
             # The peer that it voted for, or follows. That peer's journal may be missing or too short: then there is no
             # edge.
             other = "" if node.other is None else peer_name(gid, node.other)
-            if node.kind == "vote":
-                asked = first.get((other, "candidate", node.term))
-                if asked is not None:
-                    node.after.append(asked)
-            elif node.kind == "follow":
-                leader = first.get((other, "leader", node.term))
-                if leader is not None:
-                    node.after.append(leader)
+            if node.kind in ("vote", "follow"):
+                if cause := first.get((other, "candidate" if node.kind == "vote" else "leader", node.term)):
+                    node.after.append(cause)
             elif node.kind == "leader":
                 node.after += _deciding_vote_events(node, trace, group, hosts)
 
