@@ -169,13 +169,6 @@ class Replayer:
             return None
         return "duplicate" if isinstance(verdict, StoredReply) else "refused"
 
-    def apply_operations(self, operations: Sequence[Operation]) -> None:
-        """Apply operations without their replies. Then write the records and the sessions."""
-        at = AppliedAt(self.at, self.time_ms, self._level)
-        for operation in operations:
-            self._sessions.apply(operation, at)
-        self._sessions.settle()
-
     def flush(self) -> None:
         """Write the pending session updates, and spill the changes if they are large. Call it between entries. Raises
         `StoreError` if a bounded replayer without `spill` exceeds `MAX_IN_MEMORY_REPLAY_BYTES`."""
@@ -193,7 +186,10 @@ class Replayer:
 
     def apply_entry(self, entry: Entry) -> None:
         """Apply the next entry."""
-        self.apply_operations(self.begin_entry(entry))
+        operations = self.begin_entry(entry)
+        at = AppliedAt(self.at, self.time_ms, self._level)
+        for operation in operations:
+            self._sessions.apply(operation, at)
         self.flush()
 
     def catch_up(self, log: ReadTxn | None, last: int | None = None) -> Iterator[Entry]:

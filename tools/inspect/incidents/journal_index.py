@@ -10,10 +10,7 @@ from functools import cached_property
 from math import inf
 from pathlib import Path
 
-from shardkv.raftlog.journal_lines import (
-    LEADERLESS_LINE,
-    ElectionCause,
-)
+from shardkv.raftlog.journal_lines import LEADERLESS_LINE, ElectionCause
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
 from shardkv.tools.inspect.messages.journal import Asked, HeartbeatAnswered, HeartbeatSent, JournalLine
 from shardkv.tools.inspect.timeline.clock_offsets import WallClocks

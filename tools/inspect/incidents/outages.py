@@ -16,11 +16,7 @@ from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.incidents.commit_gaps import MIN_OUTAGE_MS, CommitGap, commit_gaps
 from shardkv.tools.inspect.incidents.crash_causes import crash_cause
-from shardkv.tools.inspect.incidents.journal_index import (
-    GroupJournals,
-    ends_leaderless,
-    known_time_or_none,
-)
+from shardkv.tools.inspect.incidents.journal_index import GroupJournals, ends_leaderless, known_time_or_none
 from shardkv.tools.inspect.messages.journal import Asked
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.clock_offsets import WallClocks

@@ -27,25 +27,20 @@ files."""
 
 
 def fingerprint_logs(*directories: Path) -> Iterator[Row]:
-    """Yield the fingerprints of the log in each of `directories` in turn. `_fingerprint_log` describes the objects."""
-    for directory in directories:
-        yield from _fingerprint_log(directory)
-
-
-def _fingerprint_log(directory: Path) -> Iterator[Row]:
-    """Yield a `trace_header`, then {first, last, term, digests} for each run of consecutive entries, and finally
-    `EntrySource.available_range`.
+    """For each of `directories` in turn, yield a `trace_header`, then {first, last, term, digests} for each run of
+    consecutive entries, and finally `EntrySource.available_range`.
 
     The digests are CRCs of the raw records, so they can be compared only with others from this function. Raises
     `StoreError` at a damaged or missing record.
     """
-    with open_log(directory) as peer:
-        yield trace_header(peer) | {"shape": asdict(log_shape(peer))}
-        with peer.log.read() as txn:
-            low, high = index_range(txn)
-        for first in range(low, high + 1, _RECORDS_PER_TRANSACTION):
-            yield from _digests_by_term(peer.log, first, min(first + _RECORDS_PER_TRANSACTION, high + 1))
-        yield EntrySource(peer, to_read=False).available_range()
+    for directory in directories:
+        with open_log(directory) as peer:
+            yield trace_header(peer) | {"shape": asdict(log_shape(peer))}
+            with peer.log.read() as txn:
+                low, high = index_range(txn)
+            for first in range(low, high + 1, _RECORDS_PER_TRANSACTION):
+                yield from _digests_by_term(peer.log, first, min(first + _RECORDS_PER_TRANSACTION, high + 1))
+            yield EntrySource(peer, to_read=False).available_range()
 
 
 def _digests_by_term(log: Engine, first: int, stop: int) -> Iterator[Row]:

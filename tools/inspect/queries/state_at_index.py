@@ -26,11 +26,7 @@ from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import ShardRecord, shard_key_prefix
 from shardkv.raftlog import sessions
-from shardkv.raftlog.storage import (
-    LOG_TABLES,
-    CorruptLog,
-    read_applied,
-)
+from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, read_applied
 from shardkv.raftlog.types import Entry
 from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine

@@ -8,10 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from shardkv.raftlog.journal_lines import (
-    NO_MAJORITY_HEARD_LINE,
-    ElectionCause,
-)
+from shardkv.raftlog.journal_lines import NO_MAJORITY_HEARD_LINE, ElectionCause
 from shardkv.tools.inspect.messages.journal import JournalLine
 
 _ELECTION_CAUSES = {

@@ -6,12 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from math import inf
 
-from shardkv.raftlog.journal_lines import (
-    LEADERLESS_LINE,
-    NO_MAJORITY_HEARD_LINE,
-    PEER_UNREACHABLE_LINE,
-    ElectionCause,
-)
+from shardkv.raftlog.journal_lines import LEADERLESS_LINE, NO_MAJORITY_HEARD_LINE, PEER_UNREACHABLE_LINE, ElectionCause
 from shardkv.raftlog.start_facts import START_FACTS_LINE_PREFIX
 from shardkv.tools.inspect.messages.journal import (
     Asked,
@@ -30,11 +25,7 @@ from shardkv.tools.inspect.messages.peer_starts import AFTER_A_CRASH, starts_in_
 from shardkv.tools.inspect.text.formatting import format_duration, format_time
 from shardkv.tools.inspect.timeline.clock_offsets import describe_offset_lines
 from shardkv.tools.inspect.timeline.event import Event
-from shardkv.tools.inspect.timeline.event_reasons import (
-    Reason,
-    election_reasons,
-    step_down_reason,
-)
+from shardkv.tools.inspect.timeline.event_reasons import Reason, election_reasons, step_down_reason
 from shardkv.tools.inspect.timeline.peer_runs import DiskRunEvidence, PeerRun, StrayError
 
 IMMEDIATE_STEP_DOWN_MS = 100

@@ -20,10 +20,7 @@ from math import inf
 from typing import Literal, NamedTuple
 
 from shardkv.raftlog.config import MAX_ELECTION_TIMEOUT_MS, RaftConfig
-from shardkv.raftlog.journal_lines import (
-    PEER_UNREACHABLE_LINE,
-    ElectionCause,
-)
+from shardkv.raftlog.journal_lines import PEER_UNREACHABLE_LINE, ElectionCause
 from shardkv.tools.inspect.cluster.known_ends import KnownProcessExit
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.journal import HeartbeatAnswered, HeartbeatSent, JournalLine
