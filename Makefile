@@ -1,6 +1,7 @@
-# Every target first makes .venv, if it is missing. That needs python3 with pip, and nothing else.
+# Every target first makes .venv, if it is missing. That needs Python 3.15 with pip, and nothing else.
 
-PYTHON ?= python3
+# The system's own python3 may be older.
+PYTHON ?= $(if $(shell command -v python3.15),python3.15,python3)
 PY := .venv/bin/python
 SHARDKV := .venv/bin/shardkv
 
@@ -12,7 +13,6 @@ SYSTEM_PACKAGES := btrfs-progs chromium etcd-client etcd-server fuse3 gcc golang
 # Python packages that only some tests use.
 OTHER_TOOLS := debugpy pyfakefs time-machine
 SERVICES := gunicorn uvloop gevent
-OLD_TIME_MACHINE := time-machine==2.16.0 python-dateutil==2.9.0.post0 six==1.17.0
 
 PINS := .ci/constraints.txt
 BASE_PYTHON = "$$($(PY) -ISc 'import os, sys; print(os.path.realpath(sys.executable))')"
@@ -25,18 +25,6 @@ want = $(BASE_PYTHON) -m pip --python $(PY) $(INSTALL) -c $(PINS) "$(1)>=$(2)"
 # It does so again when the pins have changed.
 aside = cmp -s $(PINS) .venv/$(1)/pins || { rm -rf .venv/$(1) && $(BASE_PYTHON) -m pip $(INSTALL) --no-warn-conflicts \
 	--only-binary=:all: --no-compile --target .venv/$(1) $(2) && cp $(PINS) .venv/$(1)/pins; }
-
-# `$(call environment,FOLDER,PYTHON,OPTIONS)` makes another environment for the tests, in a folder of .venv.
-environment = $(2) -m venv --clear --without-pip .venv/$(1) && \
-	$(2) -m pip --python .venv/$(1)/bin/python $(INSTALL) --only-binary=:all: --no-compile $(3) --editable '.[dev]'
-
-# The second Python, and the tests of code that relies on the interpreter's internals: opcodes, signals, ctypes, asyncio.
-NEW_VERSION := 3.14
-# `make test-release` also runs them on the versions in between.
-OTHER_VERSIONS := 3.12 3.13
-NEW_PYTHON_TESTS := $(addprefix tests/tools/testkit/world/test_,files.py crashes.py asyncio.py asyncio_libraries.py) \
-	$(addprefix tests/shardkv/client/test_,interrupts.py process_lifecycle.py) \
-	$(addprefix tests/tools/testkit/check_crashes/test_,forks.py interrupts.py)
 
 # Keep compiled modules, also where the environment says otherwise: tests start hundreds of Python processes.
 export PYTHONDONTWRITEBYTECODE :=
@@ -80,7 +68,7 @@ COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-medium test-changed test-processes test-virtual test-rest test-slow test-tools \
-	test-forking test-macos test-system pins new-python test-new-python test-unpinned \
+	test-forking test-macos test-system pins test-unpinned \
 	test-release api docs check lint types smoke simulate scenarios coverage mistakes mutants explore chaos compare slowdown figures format clean
 
 help: ## Show this list
@@ -147,7 +135,6 @@ test-tools: setup ## Install what the tests marked `system` use; the Debian pack
 	@$(call want,diskcache,5.6)
 	@$(call aside,other-tools,-c $(PINS) $(OTHER_TOOLS))
 	@$(call aside,services,-c $(PINS) $(SERVICES))
-	@$(call aside,old-time-machine,$(OLD_TIME_MACHINE)) || echo "test-tools: no time-machine 2.16 for this Python" >&2
 
 test-system: test-tools ## Run the tests that need more of the machine, also the `long` ones
 	@$(call want,atheris,3.0) || echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
@@ -156,28 +143,14 @@ test-system: test-tools ## Run the tests that need more of the machine, also the
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
 
-new-python: .venv/python$(NEW_VERSION)/ready ## Make the environment for `make test-new-python`
-
-.venv/python$(NEW_VERSION)/ready: pyproject.toml $(PINS) Makefile | setup
-	@export PATH="$$PWD/.venv/conda$(NEW_VERSION)/bin:$$PATH"; \
-	if python$(NEW_VERSION) -m pip --version >/dev/null 2>&1; then :; \
-	elif command -v micromamba >/dev/null; then \
-		micromamba create -q -y --no-pyc -p "$$PWD/.venv/conda$(NEW_VERSION)" -c conda-forge python=$(NEW_VERSION) pip && hash -r; \
-	else echo "new-python: put python$(NEW_VERSION) with pip on the PATH, or micromamba to install it" >&2; false; fi && \
-	$(call environment,python$(NEW_VERSION),python$(NEW_VERSION),-c $(PINS))
-	@touch $@
-
-test-new-python: new-python ## Run the tests that rely on Python's internals on a new Python
-	.venv/python$(NEW_VERSION)/bin/python -m pytest $(NEW_PYTHON_TESTS) -m "not long" -n 2 --dist worksteal $(ARGS)
-
 test-unpinned: setup ## Run the tests with the newest packages, as users get them
-	@$(call environment,unpinned,$(BASE_PYTHON))
+	@$(BASE_PYTHON) -m venv --clear --without-pip .venv/unpinned
+	@$(BASE_PYTHON) -m pip --python .venv/unpinned/bin/python $(INSTALL) --only-binary=:all: --no-compile --editable '.[dev]'
 	.venv/unpinned/bin/python -m pytest -m "not system and not scenario and not long" -n $(WORKERS) --dist loadgroup $(ARGS)
 
-test-release: ## Everything that a release must pass: .ci/run, the newest packages, more seeds, variants and Pythons, and the `long` tests
+test-release: ## Everything that a release must pass: .ci/run, the newest packages, more seeds and variants, and the `long` tests
 	.ci/run
 	@$(MAKE) --no-print-directory test-unpinned simulate scenarios test-system SYSTEM_TESTS=long
-	@for version in $(OTHER_VERSIONS); do $(MAKE) --no-print-directory test-new-python NEW_VERSION=$$version || exit; done
 
 build/api/api.md: setup
 	@$(call aside,docs,-c $(PINS) $(DOCS_EXTRA))

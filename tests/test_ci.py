@@ -26,7 +26,7 @@ case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;;
 """
 PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
 STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke", "test-forking", "test-macos"}
-STEPS |= {"test", "test-medium", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
+STEPS |= {"test", "test-medium", "test-processes", "test-virtual", "test-rest"}
 
 
 def start(folder: Path, *steps: str, **what: str) -> subprocess.Popen[str]:
@@ -99,7 +99,7 @@ def test_the_quick_steps_have_their_verdict_before_a_slow_one_begins(quick: str,
         early, verdict, _ = re.split(r"ci: the quick steps have (\w+)", ci.communicate()[0])
     assert re.findall(r"FAILED: make (\S+?):? ", early) == quick.split()
     assert verdict == ("failed" if quick else "passed")
-    first = {"setup", "test-tools", "new-python", "lint", "types", "docs", "test"}
+    first = {"setup", "test-tools", "lint", "types", "docs", "test"}
     assert set(re.findall(r"ci: make (\S+) .*took", early)) == first
     assert {call.split()[0] for call in lines(tmp_path / "calls")[: len(first)]} == first
 

@@ -162,7 +162,7 @@ def undefined_names(page: str, folder: Path) -> list[str]:
     for name, text in changed_files(page).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
-    options = "--isolated --no-cache --no-respect-gitignore --quiet --target-version py311 --output-format concise"
+    options = "--isolated --no-cache --no-respect-gitignore --quiet --target-version py315 --output-format concise"
     command = [sys.executable, "-m", "ruff", "check", "--select", "F821", *options.split()]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
     assert done.returncode == bool(done.stdout), done.stderr

@@ -93,13 +93,11 @@ class Machine:
 
 
 def python_with_pip() -> Path:
-    """The system's own, or the one that our environment was made from."""
-    ours = Path(sys.base_prefix, "bin", f"python{sys.version_info[0]}.{sys.version_info[1]}")
-    for python in (Path("/usr/bin/python3"), ours):
-        command = [python, "-m", "pip", "--python", python, "--version"]
-        if python.exists() and not subprocess.run(command, capture_output=True).returncode:
-            return python
-    pytest.skip("there is no python3 with pip")
+    """The one that our environment was made from."""
+    python = Path(sys.base_prefix, "bin", f"python{sys.version_info[0]}.{sys.version_info[1]}")
+    if subprocess.run([python, "-m", "pip", "--python", python, "--version"], capture_output=True).returncode:
+        pytest.skip("there is no python3 with pip")
+    return python
 
 
 @pytest.fixture(scope="module")
@@ -164,14 +162,14 @@ def test_what_has_changed_is_made_again(machine: Machine, tiny: Path) -> None:
     assert works(machine, moved)
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
-def test_each_dependency_has_a_pin_within_its_bounds_up_to_python_3_14(python: str) -> None:
+@pytest.mark.parametrize("python", ["3.15", "3.16"])
+def test_each_dependency_has_a_pin_within_its_bounds_up_to_python_3_15(python: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     lines = [Requirement(line) for line in (ROOT / ".ci/constraints.txt").read_text().splitlines() if line[0] != "#"]
     on = {"python_version": python, "python_full_version": f"{python}.5"}
     pins = {pin.name: str(pin.specifier).removeprefix("==") for pin in lines if pin.marker.evaluate(on)}
-    if python == "3.15":
+    if python == "3.16":
         assert not pins
         return
     for needed in map(Requirement, [*project["dependencies"], *extras["dev"], *extras["docs"]]):
@@ -243,8 +241,8 @@ def test_a_dependency_without_a_wheel_is_one_clear_line(machine: Machine, tiny: 
     [
         ("", "set-up: python9 not found"),
         (
-            'exec python3 -c "import sys; sys.version_info = (3, 9, 2); $2"',
-            "Python 3.11 or newer is needed, and this is 3.9",
+            'exec python3 -c "import sys; sys.version_info = (3, 14, 2); $2"',
+            "Python 3.15 or newer is needed, and this is 3.14",
         ),
         ('[ "$2" != pip ] && exec python3 "$@"', "(on Debian: apt-get install python3-pip)"),
     ],

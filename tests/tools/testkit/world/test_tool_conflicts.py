@@ -93,13 +93,9 @@ def test_fake_files_afterwards(fs):
 """
 
 
-@pytest.mark.parametrize(
-    ("folder", "tests"),
-    [("other-tools", TRAVELS), ("old-time-machine", TRAVELS), ("other-tools", FAKE_FILES)],
-    ids=["time-machine", "time-machine 2.16", "pyfakefs"],
-)
-def test_a_tool_that_patches_works_or_is_refused_and_leaves_all_whole(folder, tests, tmp_path, monkeypatch) -> None:
-    use_installed_tools(folder, monkeypatch)
+@pytest.mark.parametrize("tests", [TRAVELS, FAKE_FILES], ids=["time-machine", "pyfakefs"])
+def test_a_tool_that_patches_works_or_is_refused_and_leaves_all_whole(tests, tmp_path, monkeypatch) -> None:
+    use_installed_tools("other-tools", monkeypatch)
     assert " 5 passed in " in (said := run_test_file(tmp_path, HEAD + tests)), said
 
 
