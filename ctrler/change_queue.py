@@ -9,12 +9,10 @@ This module does no I/O and has no clock. `service` and `leader_loop` pass in th
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shardkv.client.group_caller import MAX_ATTEMPT_TIMEOUT_S
 from shardkv.ctrler.request_types import ChangeRequest, Recover
-
-CallT = TypeVar("CallT")
 
 MAX_WAITING_CHANGES = 256
 """The most changes that may wait. The client of a further one is told to ask again."""
@@ -29,12 +27,12 @@ class QueueFull(Exception):
     """The queue cannot take a new change, because `MAX_WAITING_CHANGES` changes wait already."""
 
 
-class _WaitingCall(NamedTuple, Generic[CallT]):
+class _WaitingCall[CallT](NamedTuple):
     request: ChangeRequest
     call: CallT
 
 
-class QueuedChange(Generic[CallT]):
+class QueuedChange[CallT]:
     """A requested change, with all calls that wait for its reply."""
 
     def __init__(self, request: ChangeRequest, call: CallT, now: float) -> None:
@@ -71,7 +69,7 @@ class QueuedChange(Generic[CallT]):
         return self._asked.pop(0).call if len(self._asked) > MAX_CALLS_PER_CHANGE else None
 
 
-class AddResult(NamedTuple, Generic[CallT]):
+class AddResult[CallT](NamedTuple):
     """The result of `ChangeQueue.add`."""
 
     is_new: bool
@@ -80,7 +78,7 @@ class AddResult(NamedTuple, Generic[CallT]):
     """The oldest call for the same change, if too many waited. The caller must tell its client to ask again."""
 
 
-class ChangeQueue(Generic[CallT]):
+class ChangeQueue[CallT]:
     """The requested changes, each from its first call until its reply.
 
     A change *waits* at first. From there it either *runs* (`start_next`) or is *being cancelled* (`start_cancel`),

@@ -107,7 +107,7 @@ class Cleaner:
         for gid in sorted(gids):
             try:
                 statuses = await fetch_shard_statuses(await self._directory.group(gid))
-            except (Unavailable, CodecError):
+            except Unavailable, CodecError:
                 continue
             for status in statuses:
                 # The peer may lag. That is harmless, because a group ignores a keep with an old number.

@@ -284,7 +284,7 @@ class Controller:
             version = await self.records.store.put(NEXT_CHANGE_KEY, pack_change(change), state.next_version)
             STORE_NEXT_CHANGE_STEP.done.reach()
             return state._replace(change=change, next_version=version)
-        except (VersionMismatch, NoKey):
+        except VersionMismatch, NoKey:
             return None
         except Maybe:
             now = await self.read_state()

@@ -5,20 +5,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import ceil
-from typing import TypeVar
 
 import trio
 
 from shardkv.errors import Refused, Unavailable
-
-T = TypeVar("T")
 
 MAX_BATCHES = 16
 """The maximum number of batches in `for_all_in_batches`, so that its total time does not grow with the number of
 groups."""
 
 
-async def for_all_concurrently(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_all_concurrently[T](items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for all items concurrently, and wait until all have ended.
 
     `work` must handle the errors that it expects: any exception cancels the others, and is raised in an exception
@@ -55,7 +52,7 @@ async def run_all_until_error(
         raise errors[0]
 
 
-async def for_all_groups_joining_errors(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_all_groups_joining_errors[T](groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for all groups concurrently, each to its end. Join any `Refused` and `Unavailable` into one
     `Refused`."""
     problems: list[str] = []
@@ -71,7 +68,7 @@ async def for_all_groups_joining_errors(groups: Sequence[T], work: Callable[[T],
         raise Refused("; ".join(sorted(problems)))
 
 
-async def for_all_in_batches(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_all_in_batches[T](groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for each group, in at most `MAX_BATCHES` consecutive batches of concurrent groups.
 
     After an error, its batch runs to its end, no other begins, and the error of the earliest failed group is raised.

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
@@ -71,8 +71,6 @@ from shardkv.wire.replies import (
     shard_size_of,
 )
 from shardkv.wire.shard_copy import ShardSummary
-
-T = TypeVar("T")
 
 MOVE_STEP_FAILPOINTS = {
     "probe": remote_step_failpoints("move.probe", "the target says where the copy of a shard continues"),
@@ -383,14 +381,14 @@ class MoveCalls:
             raise self._unexpected_reply_error(self.target, step, reply)
         return self._decode(copy_resume_position_of, reply, self.target, step)
 
-    def _decode_source_reply(self, decode: Callable[[Reply], T], reply: Reply, step: str) -> T:
+    def _decode_source_reply[T](self, decode: Callable[[Reply], T], reply: Reply, step: str) -> T:
         if reply.code is Code.GONE:
             raise ChangeOver(f"another controller has moved shard {self.shard} and deleted it at its source")
         if reply.code is not Code.OK:
             raise self._unexpected_reply_error(self.source, step, reply)
         return self._decode(decode, reply, self.source, step)
 
-    def _decode(self, decode: Callable[[Any], T], value: Any, group: ShardGroup, step: str) -> T:
+    def _decode[T](self, decode: Callable[[Any], T], value: Any, group: ShardGroup, step: str) -> T:
         try:
             return decode(value)
         except CodecError as error:

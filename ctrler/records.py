@@ -104,7 +104,7 @@ class Records:
         """
         try:
             return await self.store.put(key, value, version)
-        except (VersionMismatch, NoKey, Maybe):
+        except VersionMismatch, NoKey, Maybe:
             return None
 
     async def update(self, key: str, change: Callable[[bytes | None], bytes]) -> None:

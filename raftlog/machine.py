@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from shardkv.raftlog.codec import CodecError, checked_array, dumps, loads, short_repr
 from shardkv.raftlog.types import LogId, PeerId
@@ -26,8 +26,6 @@ else:
         """Tells the compiler what it must know about a class (see `shardkv.compiled`). Python does nothing with it."""
         return lambda kind: kind
 
-
-T = TypeVar("T")
 
 _UINT64_LIMIT = 1 << 64
 _MAX_TOKEN_ID_BYTES = 8
@@ -252,7 +250,7 @@ class ReplicatedStateMachine(Protocol):
         operations that have a `client` or are `idempotent` may share one log entry, and then have the same outcome."""
         ...
 
-    def when_readable(
+    def when_readable[T](
         self,
         read: Callable[[ReadTxn], T],
         done: Callable[[T | NotLeader | Unknown], Any],

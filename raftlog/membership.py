@@ -243,7 +243,7 @@ class Formation:
         async def one(peer: PeerId) -> None:
             try:
                 disk_ids = decode_disk_ids(*checked_array(await self._ask(peer), 2))
-            except (CallFailed, CodecError):
+            except CallFailed, CodecError:
                 return
             if disk_ids.formed or peer in disk_ids.ids:
                 answers[peer] = disk_ids

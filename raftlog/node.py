@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -130,7 +130,6 @@ bytes or `FOLLOWER_APPLY_DELAY_S` seconds have passed. No client waits for them,
 with the processor's caches cold, takes several times as long."""
 
 
-T = TypeVar("T")
 SAVE_STEP = durable_step_failpoints("save", "term, vote and entries")
 FINAL_JOURNAL_WRITE_STEP = durable_step_failpoints("last", "the last lines of a stopping peer's journal")
 
@@ -331,7 +330,7 @@ class Node:
         self._ring()
         return outcome
 
-    def change_members(self, change: Callable[[int, float], T]) -> T:
+    def change_members[T](self, change: Callable[[int, float], T]) -> T:
         """Run a function that changes the group's members, and return its result. `change` is a rule of
         `shardkv.raftlog.member_rules`, and gets the group's time in ms and the node's clock. Use
         `shardkv.raftlog.member_changes`, which also waits for the commit."""
@@ -397,7 +396,7 @@ class Node:
         self._ring()
         return None if isinstance(outcome, ProposalRefusal) else outcome
 
-    def when_readable(
+    def when_readable[T](
         self,
         read: Callable[[ReadTxn], T],
         done: Callable[[T | NotLeader | Unknown], Any],
@@ -485,7 +484,7 @@ class Node:
         if self.failure is not None:
             raise self.failure
 
-    def at_once(self, sink: Callable[[Sequence[T]], None], *, alone: bool = False) -> Callable[[Sequence[T]], None]:
+    def at_once[T](self, sink: Callable[[Sequence[T]], None], *, alone: bool = False) -> Callable[[Sequence[T]], None]:
         """Wrap `sink`, which gives the node a batch of input, so that each call also runs a turn in the calling task.
 
         That saves waking the node's own task, which would take as long as the turn. If the turn raises, the node's own

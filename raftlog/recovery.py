@@ -174,7 +174,7 @@ def _finish_installation(log: Engine, applied: LogId) -> list[str]:
                 wtxn.delete("meta", b"intent")
             FINISH_INSTALL_STEP.commit.reach()
         FINISH_INSTALL_STEP.done.reach()
-    except (CorruptLog, CorruptRecord, CodecError):
+    except CorruptLog, CorruptRecord, CodecError:
         return []  # the damage is found again, and repaired with the rest
     return [f"the interrupted installation of a snapshot was {'finished' if state_has_snapshot else 'dropped'}"]
 

@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import (
@@ -71,8 +71,6 @@ from shardkv.store.stamp import (
     raise_format_version,
     stamped_peer_and_incarnation,
 )
-
-T = TypeVar("T")
 
 LOG_TABLES = ("meta", "entries", "journal")
 """The tables of log/."""
@@ -194,7 +192,7 @@ def init_empty_state(txn: WriteTxn) -> None:
 # --- reading and writing single records --------------------------------------------------------------------------
 
 
-def _read_meta(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
+def _read_meta[T](txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
     """Read the record `key` of the table "meta", and decode it with `unpack`. Raises `CorruptLog` if it is missing, and
     `CorruptRecord` if it is damaged."""
     payload = txn.get("meta", key)
@@ -342,7 +340,7 @@ def read_group_and_wall_time(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
         time_ms, wall_ms, its_boot = _read_meta(
             txn, b"clock", lambda value: [*map(_unpack_number, checked_array(value, 3))]
         )
-    except (CorruptLog, CorruptRecord):
+    except CorruptLog, CorruptRecord:
         return None
     return StoredTime(time_ms, wall_ms) if its_boot == boot else None
 

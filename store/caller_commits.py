@@ -95,7 +95,7 @@ class BufferedWriteTxn:
         from `txns`, without running Python code."""
         dbs = self._dbs
         return [
-            map(_LMDB_TRANSACTION_CLASS.delete, txns, (key,), (b"",), (dbs[table],))
+            map(_LMDB_TRANSACTION_CLASS.delete, txns, (key,), (b"",), (dbs[table],), strict=False)
             if payload is None
             else map(
                 _LMDB_TRANSACTION_CLASS.put,
@@ -104,6 +104,7 @@ class BufferedWriteTxn:
                 (add_checksum_header(table, key, payload),),
                 *_DEFAULT_PUT_ARGUMENTS,
                 (dbs[table],),
+                strict=False,
             )
             for (table, key), payload in self._writes.items()
         ]
@@ -175,7 +176,7 @@ class ThreadSharedEngine:
             before,
             map(_LMDB_TRANSACTION_CLASS.commit, begun),
             _failpoint_iterator(step.done),
-            map(setattr, (self,), ("_turn",), (_CommitTurn(),)),
+            map(setattr, (self,), ("_turn",), (_CommitTurn(),), strict=False),
             map(call, (turn.until_passed.release,)),
         )
         _run_gc_if_due()

@@ -13,12 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from shardkv.store.errors import StoreError as StoreError
 from shardkv.store.failpoints import DurableStepFailpoints
-
-T = TypeVar("T")
 
 MAX_KEY_BYTES = 511
 """The longest key, in bytes. LMDB has this limit."""
@@ -206,14 +204,14 @@ class Writer(Protocol):
         """Return how much disk space must be freed before the writer should get new work, even deletes; 0 if none."""
         ...
 
-    def submit(
+    def submit[T](
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """Queue a job. `step` names it for failpoints. Never blocks. After `fence()` or a failure the job is
         dropped."""
         ...
 
-    def submit_inline(
+    def submit_inline[T](
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """Submit a short job, which the writer may run on the event loop's thread. Call `commit_inline` afterwards,

@@ -386,7 +386,7 @@ def _agree_on_map_bytes(path: Path, owner: int, is_first: bool) -> int:
     try:
         found = json.loads(os.pread(owner, _OWNER_FILE_SCRATCH_OFFSET - _PID_FIELD_BYTES, _PID_FIELD_BYTES))
         system, map_bytes = found["system"], int(found["map_bytes"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise CannotOpen(f"{path} has an unreadable owner.lock: close the store in all processes first") from None
     if system != _boot_and_pid_namespace_id():
         raise CannotOpen(

@@ -14,14 +14,12 @@ import os
 import sys
 from collections.abc import Callable
 from os import getpid  # not looked up each time: a test that patches it must not end the locks of a store
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _values_by_pid: dict[int, dict[ProcessLocal[Any], Any]] = {getpid(): {}}
 
 
-class ProcessLocal(Generic[T]):
+class ProcessLocal[T]:
     """A value for each process.
 
     Call the object to get this process's value, which `make` creates on first use. If threads race, an extra result of

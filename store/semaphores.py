@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.store.directory import LOCK_FILE, device_and_inode_at, find_open_descriptor, is_open_here
 from shardkv.store.process_local import file_identity
@@ -36,8 +36,6 @@ _SEMAPHORE_NAMES_PATTERN = re.compile(rb".{8}/MDBr([!-~]{10})\0.+?/MDBw\1\0", re
 _LOCK_FILE_HEADER_BYTES = 256
 _SEMAPHORE_ACQUIRE_ATTEMPTS, _SEMAPHORE_RETRY_PAUSE_S = 200, 0.005
 _DATABASE_OPEN_ATTEMPTS = 8
-
-T = TypeVar("T")
 
 
 def remove_unused_semaphores(path: Path) -> None:
@@ -124,7 +122,7 @@ def unlock_abandoned_semaphores(lock_file: int) -> bool:
     return not any(name.startswith(b"/MDBr") for name in freed)
 
 
-def open_database(path: Path, open_it: Callable[[], T], failure: type[Exception]) -> T:
+def open_database[T](path: Path, open_it: Callable[[], T], failure: type[Exception]) -> T:
     """Open a database with `open_it`, and keep a link to its lock file. `failure` is the base of LMDB's errors."""
     if not HAS_SEMAPHORES:
         return open_it()
@@ -134,7 +132,7 @@ def open_database(path: Path, open_it: Callable[[], T], failure: type[Exception]
     return opened
 
 
-def _open_with_retries(open_it: Callable[[], T], failure: type[Exception]) -> T:
+def _open_with_retries[T](open_it: Callable[[], T], failure: type[Exception]) -> T:
     """Call `open_it`, and retry if it raises exactly `failure`. A process that opens a database while its semaphores
     are being removed waits for the removal, and then fails to find them."""
     for _ in range(_DATABASE_OPEN_ATTEMPTS - 1):

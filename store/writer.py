@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from time import perf_counter, sleep
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
@@ -66,8 +66,6 @@ class StallDetector:
         if self._waited_s >= self._limit_s:
             raise CommitStalled(f"{CommitStalled.WORDS} {self._waited_s:g} s: the disk hangs")
 
-
-T = TypeVar("T")
 
 CLOSE_TIMEOUT_S = 5.0
 """How long `close` waits for the current job."""
@@ -177,7 +175,7 @@ class ThreadWriter:
         """See `Writer.missing_bytes`."""
         return 0 if self._reserve is None else self._lacks_bytes or self._reserve.missing_bytes()
 
-    def submit(
+    def submit[T](
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit`. After `close` the job is dropped too."""
@@ -192,7 +190,7 @@ class ThreadWriter:
         self._submitted.append(trio.current_time())
         self._jobs.put(job)
 
-    def submit_inline(
+    def submit_inline[T](
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit_inline`."""

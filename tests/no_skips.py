@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
 
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
-
-def _failed_if_skipped(report: Report) -> Report:
+def _failed_if_skipped[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     if report.skipped and isinstance(report.longrepr, tuple):  # an expected failure counts as skipped, too
         report.outcome, report.longrepr = "failed", f"{report.longrepr[2]} (not allowed with --no-skips)"
     return report

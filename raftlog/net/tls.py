@@ -23,14 +23,12 @@ from functools import cache, partial
 from hashlib import sha256
 from pathlib import Path
 from time import monotonic
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import trio
 
 from shardkv.raftlog.net.access import Token, token_id
 from shardkv.raftlog.net.address import loopback_text
-
-T = TypeVar("T")
 
 TLS_HANDSHAKE_FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
@@ -164,7 +162,7 @@ class TlsStream(trio.abc.AsyncResource):
 Stream = trio.SocketStream | TlsStream
 
 
-class _ReloadingFiles(Generic[T]):
+class _ReloadingFiles[T]:
     """The cached result of `read`, which is called again when one of the files in `paths` changes.
 
     If a reload fails, the last good result stays in use, `problem` says why, and the reload is retried after

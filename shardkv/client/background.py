@@ -13,7 +13,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import trio
 
@@ -26,11 +26,10 @@ from shardkv.store.process_local import ProcessLocal
 if TYPE_CHECKING:
     import asyncio
 
-T = TypeVar("T")
 _OutcomeQueue = SimpleQueue[tuple[Any, BaseException | None]]
 """The queue on which a thread receives a result or an error. It is not a `Future`, because Ctrl-C can leave a future's
 lock held, which would block the loop."""
-_Waiter: TypeAlias = "_OutcomeQueue | asyncio.Future[Any]"
+type _Waiter = _OutcomeQueue | asyncio.Future[Any]
 _Work = Callable[[], Awaitable[Any]]
 
 
@@ -38,15 +37,15 @@ class ClientLoopRunner(Protocol):
     """A function that runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio
     or in a thread."""
 
-    def __call__(self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
+    def __call__[T](self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
 
 
-def run_in_current_loop(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
+def run_in_current_loop[T](work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
     """Run `work` directly, as the `ClientLoopRunner` of callers that are in the client's loop."""
     return work()
 
 
-async def resume_sent_call(run: ClientLoopRunner, work: Callable[[], Awaitable[T]]) -> T:
+async def resume_sent_call[T](run: ClientLoopRunner, work: Callable[[], Awaitable[T]]) -> T:
     """Finish a call whose request was already sent, by running `work` with `run`.
 
     If the client is closed before `work` starts, raises `Maybe` instead of `RuntimeError`.
@@ -134,7 +133,7 @@ class BackgroundCallRunner:
             if self.close_soon(closed):
                 await closed
 
-    async def run_from_asyncio(self, work: Callable[[], Awaitable[T]], /) -> T:
+    async def run_from_asyncio[T](self, work: Callable[[], Awaitable[T]], /) -> T:
         """Run `work` in the loop, as the `ClientLoopRunner` of a client on asyncio.
 
         If the caller is cancelled, the work is cancelled too, but the caller does not wait for its end."""
@@ -149,11 +148,11 @@ class BackgroundCallRunner:
         try:
             self._start(work, future, scope)
             return await future
-        except (asyncio.CancelledError, KeyboardInterrupt):
+        except asyncio.CancelledError, KeyboardInterrupt:
             self.soon(scope.cancel)
             raise
 
-    async def run_blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
+    async def run_blocking[T](self, work: Callable[[], Awaitable[T]], /) -> T:
         """Run `work` in the loop, as the `ClientLoopRunner` of a client in a thread. It blocks the thread. Ctrl-C
         cancels the work."""
         self._check_process()
@@ -260,7 +259,7 @@ def _deliver_outcome(waiter: _Waiter, result: Any, error: BaseException | None) 
             waiter.get_loop().call_soon_threadsafe(_resolve_future, waiter, result, error)
 
 
-def _resolve_future(future: asyncio.Future[T], result: Any, error: BaseException | None) -> None:
+def _resolve_future[T](future: asyncio.Future[T], result: Any, error: BaseException | None) -> None:
     if future.cancelled():
         return
     if error is None:

@@ -355,7 +355,7 @@ class ControllerCaller(GroupCaller):
             if gid is not None and code_in(body) is Code.NOT_LEADER:
                 return await self._learn_addresses(None, address, replace=False)
             reported = controllers_in(body)
-        except (CallFailed, CodecError):
+        except CallFailed, CodecError:
             return ()
         self.add_addresses(reported, replace=replace)
         return reported

@@ -16,7 +16,6 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import (
     Any,
-    TypeVar,
 )
 
 import trio
@@ -52,7 +51,6 @@ _USE_CLIENT_DEADLINE: Any = object()
 _NO_DEADLINE_SCOPE = nullcontext()
 """The context manager that all calls without a deadline share. Any number of such writes may be waiting, and the
 garbage collector would repeatedly visit each object that they keep, such as a cancel scope or a closure."""
-T = TypeVar("T")
 
 
 class ClientCore:
@@ -169,7 +167,7 @@ class ClientCore:
             return await write_compared(command, self._get, self._transact, limit, began)
         return await self._send(command, data, partial(outcome_of, command), limit, began)
 
-    async def _send(
+    async def _send[T](
         self,
         command: KeyCommand,
         data: bytes,

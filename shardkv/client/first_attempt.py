@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from shardkv.client.background import ClientLoopRunner, resume_sent_call
 from shardkv.client.drivers import Driver
@@ -31,8 +31,6 @@ from shardkv.store.process_local import reset_if_forked
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import KeyCommand, Method
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Reply, decode_reply, ok_field_count
-
-T = TypeVar("T")
 
 MAX_FIRST_ATTEMPT_BYTES = MIN_FRAME_LIMIT_BYTES - 128
 """The longest request that a first attempt sends. A longer one goes to the loop, which knows the server's frame limit
@@ -69,7 +67,7 @@ class FirstAttemptClient(Protocol):
         begun: StartedAttempt | None,
     ) -> Reply: ...
 
-    async def _send(
+    async def _send[T](
         self,
         command: KeyCommand,
         data: bytes,
@@ -81,7 +79,7 @@ class FirstAttemptClient(Protocol):
     ) -> T: ...
 
 
-class Request(Generic[T]):
+class Request[T]:
     """A read or a write whose deadline is `limit` seconds after it `began`. If it `is_over` after its first attempt, it
     has a `result`. Otherwise it must `complete` in the client's loop."""
 
@@ -172,7 +170,7 @@ class Request(Generic[T]):
         taken = 0 if in_flight is None else in_flight.move_to_loop(self)
         try:
             return await self.run_in_loop(is_prepared=True)
-        except (Unavailable, Maybe):
+        except Unavailable, Maybe:
             silent = True
             raise
         finally:
@@ -225,7 +223,7 @@ class ReadRequest(Request[Reply]):
         return self._first.client._read(self._method, self._args, self._of, self._limit, began=self.began, begun=begun)
 
 
-class WriteRequest(Request[T]):
+class WriteRequest[T](Request[T]):
     """A write, with the arguments of `Client._send`."""
 
     __slots__ = ("_command", "_data", "_decode", "_write")
@@ -284,11 +282,11 @@ class FirstAttempts:
         self.router = client._router
         self.driver = driver
 
-    def run_one(self, request: Request[T]) -> Awaitable[T]:
+    def run_one[T](self, request: Request[T]) -> Awaitable[T]:
         """Do a request, from the first attempt to its outcome."""
         return self._run_one(request) if request.pick_connection() else self.client._runtime.run(request.run_in_loop)
 
-    async def _run_one(self, request: Request[T]) -> T:
+    async def _run_one[T](self, request: Request[T]) -> T:
         try:
             if not request.prepare():
                 request.give_up()
@@ -301,7 +299,7 @@ class FirstAttempts:
             raise
         return request.result()
 
-    async def run_batch(
+    async def run_batch[T](
         self, requests: Sequence[Request[T]], sizes: Sequence[int | None], then: Callable[[], Awaitable[object]]
     ) -> bool:
         """Send the first attempts of `requests` (all reads or all writes) together, and then await `then()`.
@@ -337,6 +335,6 @@ class FirstAttempts:
         return True
 
 
-def _give_up_all(requests: Sequence[Request[T]]) -> None:
+def _give_up_all[T](requests: Sequence[Request[T]]) -> None:
     for request in requests:
         request.give_up()

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -21,9 +21,6 @@ MAX_BYTES_IN_FLIGHT = 4 << 20
 """How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group, if the
 link is fast enough (`Window`). A further call waits, and its deadline starts only when it is sent. The size of a value
 that is still to be read is estimated from earlier ones."""
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 
 class InFlightByteLimiter:
@@ -54,7 +51,7 @@ class InFlightByteLimiter:
         self.expected = self._window.size_bytes // MAX_REQUESTS_IN_FLIGHT
         """The estimated bytes of a call whose size is unknown."""
 
-    async def use(
+    async def use[T](
         self, size: int | None, call: Callable[[], Awaitable[T]], deadline_s: float | None, *, is_write: bool = False
     ) -> T:
         """Run `call` when there is space for it. `size` and `deadline_s` are those of `enter`."""
@@ -63,7 +60,7 @@ class InFlightByteLimiter:
         try:
             with track_slow_link_waits() as slow_at:
                 result = await call()
-        except (Unavailable, Maybe):
+        except Unavailable, Maybe:
             silent = True
             raise
         else:
@@ -154,7 +151,7 @@ class InFlightByteLimiter:
         self.expected = max(size, self.expected * 7 // 8)
 
 
-async def call_each_concurrently(
+async def call_each_concurrently[A, T](
     keys: Iterable[A], call: Callable[[A], Awaitable[T]], *, at_once: int = MAX_REQUESTS_IN_FLIGHT
 ) -> dict[A, T | KvError]:
     """Call `call` for every key, `at_once` at a time. Returns the result or the `KvError` for each key, in

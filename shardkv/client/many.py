@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, zip_longest
 from operator import add
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -52,9 +52,6 @@ from shardkv.wire.replies import (
     version_number_of,
     versions_of,
 )
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 MAX_PUT_BATCH_KEYS, MAX_PUT_BATCH_BYTES = 256, 128 << 10
 """The most keys, and bytes of keys and values, in a batch of puts. A larger put is sent alone. A peer does nothing else
@@ -91,19 +88,23 @@ class BatchClient(Protocol):
 
     async def _read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Reply: ...
 
-    async def _send(self, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None) -> T: ...
+    async def _send[T](
+        self, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None
+    ) -> T: ...
 
 
 # --- the calls -------------------------------------------------------------------------------------------------------
 
 
-async def get_many(client: BatchClient, keys: Mapping[K, bytes], limit: float | None) -> dict[K, Versioned | KvError]:
+async def get_many[K](
+    client: BatchClient, keys: Mapping[K, bytes], limit: float | None
+) -> dict[K, Versioned | KvError]:
     """Read keys in batches. `keys` has the bytes of each key. See `Client.get_many`."""
     found = await _BatchedGets(client, limit, client._runtime.run).run(list(dict.fromkeys(keys.values())))
     return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
 
 
-class PutColumns(NamedTuple, Generic[K]):
+class PutColumns[K](NamedTuple):
     """The puts of one call as three parallel lists: the keys as the caller gave them, the keys as bytes, and the
     values.
 
@@ -121,7 +122,7 @@ class PutColumns(NamedTuple, Generic[K]):
         )
 
 
-async def put_many(
+async def put_many[K](
     client: BatchClient, puts: PutColumns[K], ttl_ms: int | None, limit: float | None
 ) -> dict[K, int | KvError]:
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
@@ -168,21 +169,21 @@ async def write_many(
     return await batches.run(keys)
 
 
-def _failures(found: Mapping[K, object]) -> dict[K, KvError]:
+def _failures[K](found: Mapping[K, object]) -> dict[K, KvError]:
     """Return the keys that could not be served, with their errors. A missing key is an answer."""
     if set(map(type, found.values())) <= {int, Versioned, NoKey}:  # the usual case, without a loop in Python
         return {}
     return {key: one for key, one in found.items() if isinstance(one, KvError) and not isinstance(one, NoKey)}
 
 
-def raise_if_unread(found: Mapping[K, Versioned | KvError]) -> None:
+def raise_if_unread[K](found: Mapping[K, Versioned | KvError]) -> None:
     """If keys could not be read, raise an error that counts them. It has the class of the first one's error."""
     if errors := _failures(found):
         key, first = next(iter(errors.items()))
         raise type(first)(f"of {len(found)} keys, {len(errors)} could not be read; {key!r:.60}: {first}") from first
 
 
-def report_failed_writes(found: Mapping[K, int | KvError], verb: str, *, check: bool) -> None:
+def report_failed_writes[K](found: Mapping[K, int | KvError], verb: str, *, check: bool) -> None:
     """With `check`, raise an error that counts the outcomes, unless each key was `verb` ("written" or "deleted").
     Otherwise prepare the errors for a program that reads them."""
     errors = _failures(found)
@@ -229,7 +230,7 @@ class _UnresponsiveShardTracker:
         self.why.pop(who, None)
 
 
-class _BatchedCall(Generic[T]):
+class _BatchedCall[T]:
     """One call on many keys. The subclasses define how its batches are built and sent."""
 
     def __init__(self, client: BatchClient, limit: float | None, run: ClientLoopRunner) -> None:
@@ -432,7 +433,7 @@ class _BatchedPuts(_BatchedCall[int]):
     def _shard_batches(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
         most, least = min(MAX_PUT_BATCH_KEYS, self._batch_keys), self._key_bytes
         lengths = [*map(len, map(self.values.__getitem__, keys))]
-        before = [0, *accumulate(map(add, map(len, keys), lengths))]
+        before = [0, *accumulate(map(add, map(len, keys), lengths, strict=False))]
         first = 0
         while first < len(keys):
             fitting = bisect_right(before, before[first] + MAX_PUT_BATCH_BYTES, first) - 1

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from math import inf
 from random import Random, SystemRandom
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -53,8 +53,6 @@ from shardkv.wire.replies import (
     version_number_of,
     versioned_of,
 )
-
-T = TypeVar("T")
 
 # --- sessions --------------------------------------------------------------------------------------------------------
 
@@ -289,7 +287,7 @@ def exception_for_reply(reply: Reply, *, uncertain: bool = False) -> KvError:
             return Refused(reply.why)
 
 
-def result_of(reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = False) -> T:
+def result_of[T](reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = False) -> T:
     """Decode an OK reply with `decode`. For any other reply, raise the error from `exception_for_reply`. May also raise
     `CodecError`."""
     if reply.code is Code.OK:
@@ -297,7 +295,7 @@ def result_of(reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = F
     raise exception_for_reply(reply, uncertain=uncertain)
 
 
-def decode_read_reply(reply: Reply, decode: Callable[[Reply], T]) -> T:
+def decode_read_reply[T](reply: Reply, decode: Callable[[Reply], T]) -> T:
     """Decode a read's reply as `result_of` does, but turn a `CodecError` into `Refused`, so that only `KvError` is
     raised."""
     try:
@@ -390,7 +388,7 @@ class Write:
         if isinstance(self.command, Transact) and txn_reply_has_values(reply):
             session.values = max(session.values or (0, b""), (self.header.seq, self.command.key))
 
-    def finish(self, reply: Reply, decode: Callable[[Reply], T]) -> T:
+    def finish[T](self, reply: Reply, decode: Callable[[Reply], T]) -> T:
         """Decode the final reply, or raise the `KvError` that it stands for. Raises nothing else."""
         if self.uncertain and reply.code in (Code.NO_SPACE, Code.REFUSED):
             raise Maybe(f"an earlier attempt may have taken effect; this one was refused: {reply.why}")

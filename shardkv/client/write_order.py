@@ -13,15 +13,12 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from math import inf
 from threading import get_ident
-from typing import TypeVar
 
 import trio
 
 from shardkv.client.background import BackgroundCallRunner
 from shardkv.client.loop import now
 from shardkv.errors import Unavailable
-
-T = TypeVar("T")
 
 WAIT_FOR_BULK_DEADLINE_FRACTION = 0.5
 """The fraction of its deadline for which a write waits for an earlier `put_many`.
@@ -38,7 +35,7 @@ class WriteOrder:
         self.unfinished: dict[int, set[_OrderedWrite]] = {}
         """The writes in the loop, by thread. A thread that has any must not commit a write itself."""
 
-    async def run(
+    async def run[T](
         self, limit: float | None, keys: Collection[bytes], is_bulk: bool, work: Callable[[], Awaitable[T]], /
     ) -> T:
         """Run the write `work` in the loop, after this thread's earlier writes, and block until it ends.
@@ -71,7 +68,7 @@ class _OrderedWrite:
         self._has_begun = False
         self._scope, self._ended = trio.CancelScope(), trio.Event()
 
-    async def run(self, deadline: float, work: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, deadline: float, work: Callable[[], Awaitable[T]]) -> T:
         self._has_begun = True
         try:
             with self._scope:

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from struct import Struct
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -40,8 +40,6 @@ from shardkv.store.writer import _NoSpace
 from shardkv.systems import boot_clock
 from shardkv.wire.limits import MAX_KEY_BYTES
 from shardkv.wire.protocol import KeyCommand, Transact
-
-T = TypeVar("T")
 
 COMMIT_POLL_INTERVAL_S = 0.02
 """How often a server looks for commits of other processes while a watch or a lock waits."""
@@ -316,7 +314,7 @@ class SharedKvServer(DirectKvServer):
         self._was_read.set()
         return super().view
 
-    def when_readable(
+    def when_readable[T](
         self, read: Callable[[ReadTxn], T], done: Callable[[T | NotLeader | Unknown], Any], **options: Any
     ) -> None:
         """See `KvServer.when_readable`."""

@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import trio
 
@@ -57,8 +57,6 @@ from shardkv.store.map_size import map_size
 from shardkv.store.space import MIN_SHRINK_GAIN_BYTES, SpaceMonitor, disk_free, format_shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
-
-T = TypeVar("T")
 
 # --- at the start ----------------------------------------------------------------------------------------------------
 
@@ -166,7 +164,7 @@ def read_recorded_log_fork(directory: Path) -> str:
     return f"before this start, {seen or 'it saw a fork'}"
 
 
-def open_or_reset_state(
+def open_or_reset_state[T](
     log: Engine,
     directory: Path | None,
     damage: str,

@@ -102,7 +102,7 @@ class QueuedStream:
         poll = select.poll()
         try:
             poll.register(self.stream, select.POLLOUT)
-        except (OSError, ValueError, TypeError):  # it has no descriptor
+        except OSError, ValueError, TypeError:  # it has no descriptor
             return True
         return bool(poll.poll(timeout_ms))
 

@@ -37,7 +37,7 @@ def _fingerprint_if_exists(path: Path) -> str | None:
     """Return the fingerprint of the file at this path, or None if it is missing."""
     try:
         return file_fingerprint(path.lstat())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 

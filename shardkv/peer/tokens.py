@@ -133,7 +133,7 @@ class TokenListRefresher:
             self._apply_grants(checked_grants(loads_stored(self._files.read(TOKEN_LIST_FILE))))
         except FileNotFoundError:
             self._standing.store_epoch()
-        except (OSError, CodecError):
+        except OSError, CodecError:
             self._is_file_unread = True
         else:
             self.store_again()

@@ -806,4 +806,4 @@ def _build_command(items: list[Any]) -> Command:
 def _build_from_fields(kind: CommandOrStepSpec, items: list[Any]) -> Any:
     if kind.together is not None:
         kind.together(*items)
-    return tuple.__new__(kind.cls, map(call, kind.fields, items))
+    return tuple.__new__(kind.cls, map(call, kind.fields, items, strict=False))

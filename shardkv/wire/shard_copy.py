@@ -113,7 +113,7 @@ def decode_positions_and_payloads(data: bytes) -> tuple[list[bytes], list[bytes]
     if len(items) % 2 or set(map(type, items)) - {bytes}:
         raise CodecError("a chunk must be an array of positions and payloads")
     positions = items[::2]
-    if not all(map(lt, [b"", *positions], positions)):
+    if not all(map(lt, [b"", *positions], positions, strict=False)):
         raise CodecError("the positions of a chunk do not ascend")
     return positions, items[1::2]
 

@@ -133,7 +133,7 @@ def check(root: Path, owed: dict[str, Any]) -> list[str]:
             editions[name] = read_edition((root / NAME / name).read_bytes())
         except FileNotFoundError:
             editions[name] = 0
-        except (CodecError, ValueError):
+        except CodecError, ValueError:
             return [f"{name} has neither its old nor its new contents"]
     wrong = [
         f"the peer stopped with edition {owed['stopped']}, and {name} has {edition}"

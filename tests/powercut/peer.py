@@ -266,7 +266,7 @@ def _puts(method: int, args: list[Any]) -> Iterator[Put]:
     if method == Method.WRITE:
         try:
             command = decode_command(args[4])
-        except (CodecError, IndexError):
+        except CodecError, IndexError:
             return
         if isinstance(command, Put):
             yield command

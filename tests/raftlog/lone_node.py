@@ -135,7 +135,9 @@ class LoneNode:
         self.members = replace(membership_of(voters, learners), level=level)
         self.machine = Rows()
         self.disks = disks or (MemoryDisk(LOG_TABLES), MemoryDisk(state_tables(Rows.tables)))
-        self.log, self.store = map(HeldWriter, self.disks, (1e-6, 1.37e-6))  # commits then have a fixed order
+        self.log, self.store = map(
+            HeldWriter, self.disks, (1e-6, 1.37e-6), strict=False
+        )  # commits then have a fixed order
         if not disks:
             with self.log.engine.write() as log, self.store.engine.write() as state:
                 init_log_of_new_voter(log, self.members)

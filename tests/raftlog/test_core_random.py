@@ -71,7 +71,7 @@ def found_within(seeds: int, first: int = 0, seconds: float = 6.0) -> int | None
     for seed in range(first, first + seeds):
         try:
             play(seed, seconds)
-        except (AssertionError, StopIteration):
+        except AssertionError, StopIteration:
             return seed
     return None
 

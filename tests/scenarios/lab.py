@@ -11,7 +11,6 @@ A client of the labs' tests: a client whose operations are recorded for the chec
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 import trio
@@ -24,8 +23,6 @@ from shardkv.tools.testkit.sim_cluster.cluster import SimKvServer
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 
-T = TypeVar("T")
-
 
 class ScenarioFailed(AssertionError):
     """What a scenario asserts did not hold; the text says what."""
@@ -37,7 +34,7 @@ def require(holds: bool, text: str) -> None:
         raise ScenarioFailed(text)
 
 
-async def ends_within(work: Callable[[], Awaitable[T]], seconds: float, what: str) -> T:
+async def ends_within[T](work: Callable[[], Awaitable[T]], seconds: float, what: str) -> T:
     """The result of `work`, which must end in time."""
     with trio.move_on_after(seconds):
         return await work()
@@ -78,7 +75,7 @@ class Lab:
 _labs: WeakKeyDictionary[SimWorld, list[Lab]] = WeakKeyDictionary()
 
 
-def play_in_world(scenario: Callable[[SimWorld], Awaitable[T]], seed: int) -> T:
+def play_in_world[T](scenario: Callable[[SimWorld], Awaitable[T]], seed: int) -> T:
     """Play a scenario in virtual time; raises what it raises, and `ScenarioFailed` if a peer was not well."""
 
     async def body(world: SimWorld) -> T:

@@ -141,7 +141,7 @@ class ShardkvSystem(System):
         """Set failpoints of a peer. Returns whether it accepted them."""
         try:
             await peer_calls.set_and_list_failpoints(self.rpc, self.cluster.address(name), specs)
-        except (CallFailed, Refused):
+        except CallFailed, Refused:
             return False
         return True
 
@@ -150,7 +150,7 @@ class ShardkvSystem(System):
         `timeout_s`, or refuses, counts as having reached it."""
         try:
             rows = await peer_calls.set_and_list_failpoints(self.rpc, self.cluster.address(name), [], timeout_s)
-        except (CallFailed, Refused):
+        except CallFailed, Refused:
             return True
         return any(row[0] == place and row[3] > 0 for row in rows)
 

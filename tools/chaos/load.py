@@ -186,7 +186,7 @@ class MachineClient(CommandClient):
         self._client.meter.begin(self._client.name)
         try:
             reply = await super().once(command)
-        except (shardkv.Maybe, shardkv.Unavailable):
+        except shardkv.Maybe, shardkv.Unavailable:
             self._client.meter.end(self._client.name, write=True, answered=False)
             raise
         self._client.meter.end(self._client.name, write=True, answered=True)
@@ -335,7 +335,7 @@ class KvWorkload(HistoryWorkload):
             seen[asked.key] = error.current
         except Maybe:
             result = "maybe"
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             pass
         answered = result not in ("maybe", "failed")
         now = client.meter.end(client.name, write=asked.op != "get" and result == "ok", answered=answered)

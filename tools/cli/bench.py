@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -31,9 +31,6 @@ if TYPE_CHECKING:
     from shardkv.tools.common.page import Chart, Grid
 
 
-F = TypeVar("F", bound=Callable[..., Any])
-
-
 @dataclass(frozen=True)
 class OutputOptions:
     """The output options of a benchmark command: JSON, Markdown tables, and the file for the charts."""
@@ -53,7 +50,7 @@ def bench() -> None:
     """
 
 
-def bench_options(command: F) -> F:
+def bench_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options that every benchmark has to `command`: `--quick`, `--full`, `--dir`, `--picture`, `--markdown`
     and `--json`."""
     command = json_option(command)

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -49,9 +49,6 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.running import RunningCluster
 
 EXIT_INTERRUPTED = 130
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class _ClickFailure(click.ClickException):
@@ -125,7 +122,7 @@ def _error_text(error: BaseException) -> str:
     return "there is not enough memory" if isinstance(error, MemoryError) else str(error)
 
 
-def run_async_or_fail(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
+def run_async_or_fail[T](work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
     """Run `work` in a Trio event loop, and return its result. Expected errors become a `Failure`, which ends the
     command.
 
@@ -241,7 +238,7 @@ class LazyGroup(click.Group):
 # --- options ---------------------------------------------------------------------------------------------------------
 
 
-def dir_option(command: F) -> F:
+def dir_option[F: Callable[..., Any]](command: F) -> F:
     """Add the option `--dir`, the cluster's directory, to `command`."""
     return click.option(
         "--dir",
@@ -253,12 +250,12 @@ def dir_option(command: F) -> F:
     )(command)
 
 
-def json_option(command: F) -> F:
+def json_option[F: Callable[..., Any]](command: F) -> F:
     """Add the flag `--json`, for machine-readable output, to `command`."""
     return click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")(command)
 
 
-def client_options(command: F) -> F:
+def client_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options of a command that talks to a cluster: `--dir`, `--connect`, `--deadline` and `--json`."""
     command = click.option(
         "--deadline",
@@ -270,7 +267,7 @@ def client_options(command: F) -> F:
     return location_options(command)
 
 
-def location_options(command: F) -> F:
+def location_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options `--dir` and `--connect`, which say where the cluster is, to `command`."""
     command = click.option(
         "--connect",
@@ -335,7 +332,7 @@ def resolve_addresses_and_token(folder: Path | None, connect: str | None) -> Kno
     return known
 
 
-def run_with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]], *, blocks: bool = True) -> T:
+def run_with_cluster[T](known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]], *, blocks: bool = True) -> T:
     """Connect to the cluster `known`, run `work` on it in an event loop, and return its result. See `run_async_or_fail`
     for errors and `blocks`."""
     from shardkv.tools.cluster.remote.running import open_cluster

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.remote.changes import Goal
 
 
-T = TypeVar("T")
-
 CHANGE_DEADLINE_S = 60.0
 QUERY_DEADLINE_S = 10.0
 CANCEL_DEADLINE_S = 20.0
@@ -47,7 +45,7 @@ PROGRESS_REFRESH_S = 0.5
 """The interval at which the progress bar is redrawn."""
 
 
-def ask_controllers(folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
+def ask_controllers[T](folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
     """Connect to the controllers of the cluster that `folder` or `connect` names, and return the result of
     `work(client)`."""
     return run_with_cluster(

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -45,8 +45,6 @@ _IF_VERSION_OPTION = click.option(
     help="Only if the key has this version. 0: only if it is missing.",
 )
 
-T = TypeVar("T")
-
 
 def has_embedded_store(folder: Path) -> bool:
     """Return whether `folder` holds an embedded store: a directory `state` with an LMDB file in it. A `state` directory
@@ -54,7 +52,7 @@ def has_embedded_store(folder: Path) -> bool:
     return any((folder / "state").glob("*.mdb"))
 
 
-def run_with_client(
+def run_with_client[T](
     folder: Path, connect: str | None, deadline: float | None, work: Callable[[Client], Awaitable[T]]
 ) -> T:
     """Run `work` with a `Client`, and return its result. The client opens the embedded store in `folder` if there is

@@ -41,7 +41,7 @@ def _parse_encoding(context: click.Context, option: click.Parameter, name: str |
     """Return the value of `--encoding`, if Python knows that encoding of text."""
     try:
         "".encode("utf-8" if name is None else name)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise click.BadParameter(f"{name!r:.40} is no known encoding, such as windows-1252 or utf-16") from None
     return name
 

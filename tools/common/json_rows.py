@@ -78,7 +78,7 @@ def parse_row(line: str) -> ParsedRow:
                 return key.encode(), value.encode(), expires_ms, None
             if last == "value_base64":
                 return key.encode(), a2b_base64(value, strict_mode=True), expires_ms, None
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError, StopIteration):
+    except ValueError, TypeError, LookupError, AttributeError, RecursionError, StopIteration:
         return _parse_row_fields(_decode_json(line))
     return _parse_row_fields(pairs if end == len(line) else _decode_json(line))
 
@@ -89,7 +89,7 @@ def _decode_json(line: str) -> Any:
     except json.JSONDecodeError as error:
         what = f"{error.msg.removesuffix(' at')} at column {error.colno}"
         raise BadText(f"invalid JSON ({what}); each line must be one complete object") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise BadText("the JSON is nested too deeply, or has a number that is too long") from None
 
 

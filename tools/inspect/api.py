@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, fields
 from datetime import datetime
 from pathlib import Path
 from types import MappingProxyType
-from typing import Literal, TypeVar
+from typing import Literal
 
 from shardkv.config import ShardConfig
 from shardkv.tools.inspect.api_peer import DiskError, Peer, as_disk_errors, is_controller_disk, make_peer
@@ -40,10 +40,8 @@ from shardkv.tools.inspect.timeline.event import filter_events, last_event_time
 from shardkv.tools.inspect.timeline.merge_events import timeline_events
 from shardkv.tools.inspect.verdict.run_checks import judge
 
-T = TypeVar("T")
 
-
-class Listing(tuple[T, ...]):  # a subclass of tuple cannot have slots
+class Listing[T](tuple[T, ...]):  # a subclass of tuple cannot have slots
     """A tuple of results that also says what it may lack. Check `limits` before you rely on it."""
 
     limits: tuple[str, ...] = ()
@@ -53,7 +51,7 @@ class Listing(tuple[T, ...]):  # a subclass of tuple cannot have slots
     """Remarks that do not put the results in doubt, such as the point at which a record begins."""
 
 
-def _listing(
+def _listing[T](
     items: Iterable[T], doubts: Sequence[Doubt], limits: Iterable[str] = (), notes: Iterable[str] = ()
 ) -> Listing[T]:
     """Return `items` with their `doubts`, and with the further `limits` and `notes` that the caller has found."""

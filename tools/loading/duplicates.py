@@ -34,7 +34,7 @@ def validate_and_count_rows(read: Callable[[], Iterable[list[InputRow]]]) -> int
     keys: list[bytes] = []
     for batch in read():  # the output of `scan` is sorted, which is cheaper to check
         keys = keys[-1:] + [row[1] for row in batch]
-        if not all(map(lt, keys, keys[1:])):
+        if not all(map(lt, keys, keys[1:], strict=False)):
             return _check_duplicates_by_hash(read)
         count += len(batch)
     return count

@@ -37,7 +37,7 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     """Add wrong restarts to the report of any other failure, which they may explain, and count all at the end."""
     outcome = yield
     if outcome.excinfo is not None or state_if_any(item) is None:

@@ -67,7 +67,7 @@ class _SessionProgress:
         self._stop_reports: list[str] = []
 
     @pytest.hookimpl(hookwrapper=True)
-    def pytest_runtestloop(self, session: pytest.Session) -> Generator[None, Any, None]:
+    def pytest_runtestloop(self, session: pytest.Session) -> Generator[None, Any]:
         """Find the tests with several seeds."""
         self._untried = {item.nodeid: seed for item in session.items if (seed := _seed_of(item)) is not None}
         self._total = len(self._untried)
@@ -77,7 +77,7 @@ class _SessionProgress:
             self._line.erase()
 
     @pytest.hookimpl(hookwrapper=True)
-    def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, Any, None]:
+    def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, Any]:
         """Count the seeds. Their line is shown only while such tests run."""
         self._is_counting = item.nodeid in self._untried
         if not self._is_counting:
@@ -98,13 +98,13 @@ class _SessionProgress:
             self._line.draw()
 
     @pytest.hookimpl(hookwrapper=True)
-    def pytest_runtest_logstart(self) -> Generator[None, Any, None]:
+    def pytest_runtest_logstart(self) -> Generator[None, Any]:
         """Erase the progress line while pytest prints the test's name."""
         with self._line_erased():
             yield
 
     @pytest.hookimpl(hookwrapper=True)
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> Generator[None, Any, None]:
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> Generator[None, Any]:
         """Erase the progress line while pytest prints the result, and record a failure."""
         if report.failed:
             self._failed.add(report.nodeid)

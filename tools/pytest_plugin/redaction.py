@@ -39,7 +39,7 @@ class TokenRedactor:
         for file in (folder / name for folder in folders for name in (SECRET_FILE, TOKEN_FILE)):
             try:
                 texts.append(read_text(file, MAX_TOKEN_FILE_BYTES))
-            except (OSError, ValueError):  # the test may have deleted it
+            except OSError, ValueError:  # the test may have deleted it
                 self._lacks_a_file = True
         tokens = {token.lower() for token in TOKEN_PATTERN.findall(" ".join(texts))}
         verifiers = {sha256(bytes.fromhex(token)).hexdigest() for token in tokens if len(token) == 2 * TOKEN_BYTES}

@@ -193,6 +193,6 @@ def _format_literal(parameter: str, value: object) -> str:
     """Return `value` as a Python literal. Raises `ValueError`, which names the `parameter`, if it has no such form."""
     try:
         ast.literal_eval(text := repr(value))
-    except (ValueError, SyntaxError):
+    except ValueError, SyntaxError:
         raise ValueError(f"its parameter {parameter} cannot be written down") from None
     return text

@@ -63,7 +63,7 @@ class _Attacher:
             _attach(report)
 
     @pytest.hookimpl(hookwrapper=True, tryfirst=True)  # outside of the terminal's, which begins with the failures
-    def pytest_terminal_summary(self, terminalreporter: Any) -> Generator[None, Any, None]:
+    def pytest_terminal_summary(self, terminalreporter: Any) -> Generator[None, Any]:
         """Attach the stories if the terminal shows tracebacks without their sections."""
         if self._config.option.showcapture != "all" and self._config.option.tbstyle != "line":
             for report in (*terminalreporter.getreports("failed"), *terminalreporter.getreports("error")):

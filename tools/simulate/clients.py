@@ -337,7 +337,7 @@ class RandomClient:
         except Maybe:
             self._record_end(number, "maybe")
             return False
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             self._record_end(number, "failed")
             return False
         else:

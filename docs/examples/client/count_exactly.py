@@ -18,7 +18,7 @@ def count(kv: shardkv.SyncClient, worker: str, deadline_s: float = 0.001) -> Non
         try:
             kv.txn(txn.add("{visits}total"), txn.put(mine, b""), when=[same], deadline_s=deadline_s)
             return  # if the check has failed, an earlier attempt has counted
-        except (shardkv.Maybe, shardkv.Unavailable):
+        except shardkv.Maybe, shardkv.Unavailable:
             deadline_s = min(2 * deadline_s, 10)
 
 

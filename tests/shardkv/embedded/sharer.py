@@ -106,7 +106,7 @@ def inject_faults(place: Path, seed: int, count: int) -> None:
 
     def wait_for_progress() -> None:
         calls, turns = progress(b'"ok"'), progress(b'"accepted": true')
-        until(lambda: all(map(lt, calls, progress(b'"ok"'))) and progress(b'"accepted": true') != turns)
+        until(lambda: all(map(lt, calls, progress(b'"ok"'), strict=False)) and progress(b'"accepted": true') != turns)
 
     def stop_a_holder() -> None:
         refused = progress(b'"accepted": false')

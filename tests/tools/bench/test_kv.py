@@ -162,7 +162,7 @@ def _is_peer(pid: int) -> bool:
     """Whether a peer runs under this number; one that has ended and was not reaped yet does not."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return status.startswith("Name:\tserver-") and "State:\tZ" not in status
 

@@ -210,7 +210,7 @@ class Pods:
             connection.request("GET", probe["httpGet"]["path"])
             reply = connection.getresponse()
             return reply.status, reply.read().decode()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return 0, ""
         finally:
             connection.close()

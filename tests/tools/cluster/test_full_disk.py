@@ -31,7 +31,7 @@ async def test_a_disk_that_another_process_fills_ends_no_peer(tmp_path, kind, st
                 for number in range(20):  # these race with the other process
                     try:
                         await kv.put(f"large {number}", bytes(50_000), 0)
-                    except (Maybe, Unavailable):
+                    except Maybe, Unavailable:
                         break
                     values[f"large {number}"] = bytes(50_000)
                 await trio.to_thread.run_sync(wait_until_full)

@@ -24,7 +24,7 @@ def chosen(name):
     ):
         try:
             yield choose()
-        except (ValueError, UnknownFault):
+        except ValueError, UnknownFault:
             yield None
 
 

@@ -87,7 +87,7 @@ def refuse_shard_count_mismatch(path: Path, settings: PeerSettings) -> None:
     shards."""
     try:
         found = read_toml(path.with_name(MANIFEST_FILE))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # a peer does not need it
     if found.get("cluster") == settings.cluster.hex() and found.get("shards", settings.shards) != settings.shards:
         raise SettingsError(

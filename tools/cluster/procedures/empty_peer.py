@@ -194,7 +194,7 @@ async def _query_member_state(rpc: RpcClient, settings: PeerSettings, peer: int)
             known_peers = set(disks.ids)
     except TurnedAway as refusal:
         return f"and this peer refuse each other ({refusal})"
-    except (CallFailed, CodecError):
+    except CallFailed, CodecError:
         return "does not answer"
     if len(known_peers) > 1:
         return PEER_IS_FORMING_TEXT

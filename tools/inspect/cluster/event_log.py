@@ -121,7 +121,7 @@ def read_event_log(directory: Path) -> EventLogSummary | None:
         # An editor may have added a byte order mark.
         with file.open(encoding="utf-8-sig", errors="replace") as stream:
             return _summarize_events(file, _lines_that_matter(stream))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         return EventLogSummary(file, unreadable=error.strerror or str(error))

@@ -11,7 +11,7 @@ from functools import cache, cached_property
 from itertools import combinations, groupby, pairwise, product, zip_longest
 from operator import attrgetter, itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, read_trace
 from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
@@ -25,7 +25,6 @@ from shardkv.tools.inspect.text.formatting import Row
 if TYPE_CHECKING:
     from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 
-T = TypeVar("T")
 ENTRIES_SHOWN_BEFORE_FORK, ENTRIES_SHOWN_AFTER_FORK = 2, 20
 """How many entries are shown before a fork, and how many from the fork onward."""
 TAIL_ENTRIES_TO_COMPARE = 64
@@ -264,7 +263,7 @@ class GroupHistory:
         return ours.compare(theirs, last)[1]
 
     @staticmethod
-    def join(items: Iterable[T], key: Callable[[T], tuple[Any, ...]], rank: Callable[[T], int]) -> list[T]:
+    def join[T](items: Iterable[T], key: Callable[[T], tuple[Any, ...]], rank: Callable[[T], int]) -> list[T]:
         """Merge the `items` that several peers report about their entries, and return them sorted. Of the items with
         the same `key`, keep the first one that has the highest `rank`.
 

@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import permutations
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.tools.inspect.cluster.group_history import EntryRange, GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
@@ -84,10 +84,7 @@ class DiffSummary:
     not_compared: list[str] = field(default_factory=list)
 
 
-RangeT = TypeVar("RangeT", DiffRange, MergedRange)
-
-
-def _append_or_extend_range(ranges: list[RangeT], found: RangeT) -> None:
+def _append_or_extend_range[RangeT: (DiffRange, MergedRange)](ranges: list[RangeT], found: RangeT) -> None:
     if ranges and ranges[-1]._merge_key() == found._merge_key():
         ranges[-1].last = found.last
     else:

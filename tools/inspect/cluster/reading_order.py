@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 
 class ReplicaCoverage(NamedTuple):
@@ -21,7 +19,7 @@ class ReplicaCoverage(NamedTuple):
     has_state: bool = True
 
 
-def reading_order(replicas: Mapping[T, ReplicaCoverage]) -> list[T]:
+def reading_order[T](replicas: Mapping[T, ReplicaCoverage]) -> list[T]:
     """Return the keys of `replicas`, the most useful replica first. Equal ones keep their order.
 
     Only a replica with a state knows outcomes, and the one that reaches back furthest knows the most. Among those, the

@@ -103,7 +103,7 @@ def _read_file(file: Path, modified_ns: int) -> ScenarioRecord | None:
         if record.failure and "raised_at" in stored["failure"]:  # which only 1.0.0 wrote
             failure = _with_innermost_line(record.failure, _typed_value_from_json(str, stored["failure"]["raised_at"]))
             return replace(record, failure=failure, steps=[_with_call(step, record.exits) for step in record.steps])
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return None
     return record
 

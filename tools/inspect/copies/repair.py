@@ -31,7 +31,6 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 from zlib import crc32
 
 from shardkv.raftlog.codec import CodecError, dumps, loads_stored, unpack_entry
@@ -77,8 +76,6 @@ REPAIR_SUMMARY_FILE = "repair.json"
 LOSSLESS_REPAIR_WAYS = ("whole", "drop-state")
 """The repair methods that lose no data, and so do not need `--unsafe`."""
 READ_ERRORS = (StoreError, CodecError)
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -251,7 +248,7 @@ def _open_environment_copies(stack: ExitStack, paths: dict[str, Path], new: Path
     return envs
 
 
-def _read_or_none(read: Callable[[], T]) -> T | None:
+def _read_or_none[T](read: Callable[[], T]) -> T | None:
     try:
         return read()
     except READ_ERRORS:

@@ -361,7 +361,7 @@ def _format_live_copy_row(chunk: LiveChunk, key: bytes) -> str | None:
     try:
         payload = dict(decode_entries(chunk.patches) + decode_entries(chunk.entries)).get(CHUNK_KEY_ROW_TAG + key)
         what = f"version {version_of(b'', key, payload)} of this key" if payload else "this key's removal"
-    except (CodecError, CorruptRecord):
+    except CodecError, CorruptRecord:
         return None
     return (
         None if payload is None else f"copy shard {chunk.shard} live: {what}, not served here yet (change {chunk.num})"

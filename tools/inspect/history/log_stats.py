@@ -7,7 +7,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from heapq import heappush, heappushpop
 from operator import attrgetter
-from typing import Generic, TypeVar
 
 from shardkv.tools.inspect.history.write_rate import WriteRate
 from shardkv.tools.inspect.text.formatting import Row, parse_displayed_key
@@ -20,8 +19,6 @@ MAX_TALLIED_NAMES = 100_000
 _KEY_SEGMENT_PATTERN = re.compile(rb"[^0-9A-Za-z\x80-\xff]*+[0-9A-Za-z\x80-\xff]++.", re.DOTALL)
 """The first word of a key, and the separator after it."""
 
-TalliedNameT = TypeVar("TalliedNameT", str, bytes)
-
 
 @dataclass(slots=True)
 class _NameTotals:
@@ -33,7 +30,7 @@ class _NameTotals:
     bytes: int = 0
 
 
-class Tally(Generic[TalliedNameT]):
+class Tally[TalliedNameT: (str, bytes)]:
     """A bounded counter of operations and bytes by name. `weight` ("operations" or "bytes") says which of the two ranks
     the names.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
-from typing import TypeVar
 
 from shardkv.tools.inspect.checks.incident import Incident
 from shardkv.tools.inspect.incidents.crash_causes import crash_cause
@@ -18,10 +17,8 @@ SAME_SHUTDOWN_WINDOW_MS = 10_000
 SAME_CRASH_WINDOW_MS = 1000
 """Peers whose absence is noticed at most this far apart may count as having crashed together."""
 
-T = TypeVar("T")
 
-
-def split_at_pauses(items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> list[list[T]]:
+def split_at_pauses[T](items: Iterable[T], time_of: Callable[[T], float], pause_ms: int) -> list[list[T]]:
     """Sort items by time, and split them at each pause that is longer than `pause_ms`."""
     found: list[list[T]] = []
     for item in sorted(items, key=time_of):

@@ -51,7 +51,7 @@ class Digests:
             for first in range(max(low, done + 1), high + 1, DIGESTS_PER_COMPARISON):
                 done = min(first + DIGESTS_PER_COMPARISON - 1, high)
                 ours, theirs = (memoryview(one.read(first, done)).cast("Q") for one in (self, other))
-                for same, some in [(True, ours)] if ours == theirs else groupby(map(eq, ours, theirs)):
+                for same, some in [(True, ours)] if ours == theirs else groupby(map(eq, ours, theirs, strict=False)):
                     yield first, (first := first + len(list(some))) - 1, same
 
     def compare(self, other: Digests, through: int) -> tuple[int, int]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, is_dataclass
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, Union, cast, get_args, get_origin, get_type_hints
 
 from shardkv.tools.inspect.stopped_peer_guard import check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
@@ -21,8 +21,6 @@ EXIT_DAMAGED, EXIT_QUERY_REFUSED, EXIT_NOTHING_TO_READ = 1, 2, 3
 read."""
 MAX_UNREADABLE_ENTRIES_IN_ROW = 10_000
 """The number of consecutive unreadable entries after which the rest of a log counts as unreadable."""
-
-T = TypeVar("T")
 
 
 def encode_line(value: Row) -> str:
@@ -44,7 +42,7 @@ def write_error(text: str, code: int, **details: Any) -> int:
     return code
 
 
-def from_json(kind: type[T], value: Any) -> T:
+def from_json[T](kind: type[T], value: Any) -> T:
     """Build a dataclass or a named tuple from its JSON, by its annotations. Keys that it does not know are left out."""
     return cast(T, _decoder_for(cast(Any, kind))(value))
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from shardkv.raftlog.codec import loads_stored, unpack_entry
 from shardkv.raftlog.storage import index_key, read_log_base
@@ -23,8 +22,6 @@ from shardkv.tools.inspect.queries.dump_log import display_style_of
 from shardkv.tools.inspect.reader_failures import ProcessIdTaken
 from shardkv.tools.inspect.stopped_peer_guard import PeerStarted, check_still_stopped
 from shardkv.tools.inspect.text.formatting import Row
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.003
 """The interval at which the log database's latest transaction id is polled. The log is read only if that id has
@@ -223,7 +220,7 @@ def _reopen(directory: Path, opened: ExitStack, tail: LogTail) -> None:
         raise
 
 
-def _open_log_and_read(directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
+def _open_log_and_read[T](directory: Path, opened: ExitStack, read: Callable[[OpenPeer], T]) -> T:
     """Close the log in `opened`, open it again, and return `read(peer)`.
 
     Retry for up to `OPEN_RETRY_TIMEOUT_S` on `PeerStarted`, which means that the pages that were read may have been

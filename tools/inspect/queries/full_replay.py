@@ -212,7 +212,7 @@ class FullReplay:
         """
         return (step for step in self.walk() if not isinstance(step, Replayer))
 
-    def walk(self) -> Generator[ReplayStep | Gap | Replayer, None, None]:
+    def walk(self) -> Generator[ReplayStep | Gap | Replayer]:
         """Yield what `steps` yields, and also a `Replayer` whenever the replay continues from a newly loaded state."""
         here = read_extent(self._peer)
         try:

@@ -103,7 +103,7 @@ def history(
             break
         except NeedsAllShards:
             one_shard = False
-        except (CorruptLog, CorruptRecord):
+        except CorruptLog, CorruptRecord:
             # Skipping reads state/ and past/. If they are damaged, a complete log may still have the answer.
             if not skips:
                 raise
@@ -244,7 +244,7 @@ def _has_only_client_commands(entry: Entry) -> bool:
         return all(
             not moves_shards(operation[4]) or operation[4] == _ENCODED_EXPIRE_COMMAND for operation in loads(entry.data)
         )
-    except (CodecError, TypeError, LookupError, AttributeError):  # it is not a list of operations
+    except CodecError, TypeError, LookupError, AttributeError:  # it is not a list of operations
         return False
 
 

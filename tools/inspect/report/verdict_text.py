@@ -231,4 +231,4 @@ def _peer_table(verdict: Verdict) -> Iterator[str]:
     rows = [PEER_TABLE_COLUMNS, *(peer_table_row(peer, verdict) for peer in peers_in_table_order(verdict))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+        yield "  " + "  ".join(map(str.ljust, row, widths, strict=False)).rstrip()

@@ -30,7 +30,7 @@ def format_time(time_ms: int | None) -> str:
 def _format_epoch_seconds(second: int) -> str:
     try:
         return datetime.fromtimestamp(second, UTC).strftime("%Y-%m-%d %H:%M:%S")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{second} s"
 
 

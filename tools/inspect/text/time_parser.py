@@ -37,7 +37,7 @@ def parse_time(value: str | float | datetime, end_ms: Callable[[], int] = int, *
             return round(micros / 1000)
         if 0 < micros // 1000 < MAX_TIME_MS:
             return micros // 1000
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise ValueError(f"{value!r:.60} is not a time: give {TIME_FORMATS_HELP}")
 

@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple
 
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_atimes_and_mtimes, read_tree, write_tree
 from shardkv.tools.testkit.check_crashes.forks import CAUSE_PROCESS_DIED, CAUSE_TIMEOUT, ForkRunner
@@ -60,7 +60,6 @@ ACKNOWLEDGE_USAGE_HINT = (
     "Write `action(acknowledge)`, call `acknowledge(value)` in it, and write `check(returned, acknowledged)`"
 )
 ACTION_LABEL, RECOVERY_LABEL = "setup or the action", "the recovery"
-ParserT = TypeVar("ParserT", bound=TraceParser)
 MarkWriter = Callable[[str], None]
 
 
@@ -309,7 +308,7 @@ class CrashTest:
                 )
         return run
 
-    def _run_traced(
+    def _run_traced[ParserT: TraceParser](
         self,
         function: Callable[[_TraceHandle], object],
         tree: Tree,

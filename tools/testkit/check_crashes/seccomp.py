@@ -162,6 +162,6 @@ def receive_intercepted_call(listener: int) -> InterceptedCall | None:
     withdrawn the call."""
     try:
         fields = _NOTIFICATION_STRUCT.unpack(fcntl.ioctl(listener, _IOCTL_NOTIF_RECV, bytes(_NOTIFICATION_STRUCT.size)))
-    except (FileNotFoundError, InterruptedError):
+    except FileNotFoundError, InterruptedError:
         return None
     return InterceptedCall(listener, fields[0], fields[1], _SYSCALL_NAMES[fields[3]], list(fields[6:]))

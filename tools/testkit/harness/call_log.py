@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from types import FunctionType
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from shardkv.client.api import Client
 from shardkv.client.background import run_in_current_loop
@@ -31,8 +31,6 @@ from shardkv.tools.common.client_calls import CONFIGURATION_KEY, ClientCall, Rec
 from shardkv.tools.common.user_code import SourceLine, calling_test_line
 from shardkv.tools.inspect.text.call_values import show_key
 from shardkv.tools.testkit.harness.call_arguments import MAX_KEPT_ITEMS, Items, bounded_copy, keys_in_copy, show_copy
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_RECORDED_CALLS = 2000
 EXCERPT_LINES_AROUND = 2
@@ -178,7 +176,7 @@ class CallLog:
         return RecordedCalls([call.shown(hide, dropped) for call in self._calls], dropped, excerpts)
 
 
-def records_calls(make_client: F) -> F:
+def records_calls[F: Callable[..., Any]](make_client: F) -> F:
     """Decorate a cluster's method that returns a client, or a context manager for one. The client's calls go into the
     cluster's `CallLog`, unless our own code has asked for it, as a workload or a churn does."""
 
@@ -262,12 +260,9 @@ def _recording(method: FunctionType, *, is_read: bool) -> Callable[..., Any]:
     return _mark_as_coroutine_function(called) if inspect.iscoroutinefunction(method) else iterated
 
 
-def _mark_as_coroutine_function(function: F) -> F:
+def _mark_as_coroutine_function[F: Callable[..., Any]](function: F) -> F:
     """Make `inspect.iscoroutinefunction`, and so `unittest.mock`, accept a plain function that returns a coroutine."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:  # In 3.11 `inspect` reads only this flag. The call ignores it: an instruction is what makes a coroutine.
-        function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
+    inspect.markcoroutinefunction(function)
     return function
 
 

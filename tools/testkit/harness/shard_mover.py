@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 import trio
 
@@ -20,8 +19,6 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient, PastConfig, RequestState
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
-
-T = TypeVar("T")
 
 ABANDON_REQUEST_PROBABILITY = 0.8
 RESEND_REQUEST_PROBABILITY = 0.3
@@ -133,7 +130,7 @@ class ShardMover:
                     move.shard, move.gid, request=move.request, deadline_s=CALL_RETRY_AFTER_S
                 )
                 move.acknowledged_as.add(num)
-            except (Maybe, Unavailable):
+            except Maybe, Unavailable:
                 await trio.sleep(POLL_S)
                 continue
             except (Refused, NoKey) as refusal:  # the test may have removed the group, or cancelled the change
@@ -169,7 +166,7 @@ class ShardMover:
         self._epoch = routing._epoch
         return routing
 
-    async def _retry_read(self, call: Callable[..., Awaitable[T]]) -> T:
+    async def _retry_read[T](self, call: Callable[..., Awaitable[T]]) -> T:
         """Repeat a call that changes nothing until it is answered."""
         while True:
             try:

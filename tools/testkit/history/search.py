@@ -20,11 +20,9 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from operator import le
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from shardkv.tools.testkit.history.history import FOREVER, NOT_TOLD, Op, format_value, to_hashable
-
-T = TypeVar("T")
 
 MAX_SEARCH_STEPS_PER_KEY = 3_000_000
 """How many steps the search may take for one key. After that, the verdict is "unknown"."""
@@ -492,10 +490,10 @@ class Search:
         low, bits, counts, state = node
         used = self.relevant_counts(counts)
         known = self.seen.setdefault((low, bits, state), [])
-        if any(all(map(le, before, used)) for before in known):
+        if any(all(map(le, before, used, strict=False)) for before in known):
             return False
         # An earlier visit that used more unknown operations rules out nothing that this one does not.
-        known[:] = [before for before in known if not all(map(le, used, before))]
+        known[:] = [before for before in known if not all(map(le, used, before, strict=False))]
         known.append(used)
         return True
 
@@ -636,7 +634,7 @@ class ConflictMinimizer:
         return found.verdict == "illegal"
 
 
-def minimal_failing_sublist(items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
+def minimal_failing_sublist[T](items: list[T], is_wrong: Callable[[list[T]], bool]) -> list[T]:
     """Return a minimal sublist of `items` for which `is_wrong` is still true. Large chunks are removed first, then
     single items."""
     part = (len(items) + 1) // 2

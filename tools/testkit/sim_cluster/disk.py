@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -19,8 +19,6 @@ from shardkv.store.engine import EngineFenced, StoreError, WriteTxn
 from shardkv.store.failpoints import UNNAMED_WRITE_STEP, DurableStepFailpoints
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.store.writer import SPACE_POLL_S
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +123,7 @@ class SimWriter:
         """Return whether the disk counts as hanging: the running commit needs more than another 0.5 s."""
         return self._running and self._ends - trio.current_time() > 0.5
 
-    def submit(
+    def submit[T](
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit`."""
@@ -143,7 +141,7 @@ class SimWriter:
         if not self._running:
             self._start_next_job()
 
-    def submit_inline(
+    def submit_inline[T](
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStepFailpoints | None = None
     ) -> None:
         """See `Writer.submit_inline`."""

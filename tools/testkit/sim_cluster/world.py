@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -36,8 +36,6 @@ from shardkv.tools.testkit.world.base.seeds import Trace as Trace
 from shardkv.tools.testkit.world.base.seeds import sub_rng as sub_rng
 from shardkv.tools.testkit.world.base.virtual_time import run_virtual
 from shardkv.tools.testkit.world.faults import FaultPeriod, why_no_fault_was_tested
-
-T = TypeVar("T")
 
 START_WALL_TIME_MS = 1_800_000_000_000
 """The wall time at virtual time 0, in ms."""
@@ -241,7 +239,7 @@ class SimWorld:
         )
 
 
-def simulate(
+def simulate[T](
     body: Callable[[SimWorld], Awaitable[T]],
     *,
     seed: int = 1,
@@ -291,7 +289,7 @@ class Simulation:
         self._ended_s = 0.0
         self._audit = AuditResults()
 
-    def __call__(
+    def __call__[T](
         self,
         body: Callable[[SimWorld], Awaitable[T]],
         *,

@@ -51,7 +51,7 @@ def run_and_signal(saver, number, delay_s):
 def is_broken(saver):
     try:
         saver.check()
-    except (AssertionError, EOFError, ValueError):
+    except AssertionError, EOFError, ValueError:
         return True
     return False
 

@@ -39,7 +39,7 @@ def test_a_host_comes_back_from_everything(steps: list[str], seed: int) -> None:
                         await stream.send_all(b"?")
                         if await stream.receive_some():
                             return
-                except (OSError, trio.BrokenResourceError):
+                except OSError, trio.BrokenResourceError:
                     await trio.sleep(0.1)
 
     async def main() -> None:

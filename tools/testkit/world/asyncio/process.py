@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import copy_context
 from math import inf, nextafter
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from outcome import Outcome, acapture
@@ -23,8 +23,6 @@ from shardkv.tools.testkit.world.base import hangs
 from shardkv.tools.testkit.world.base.current import HostDown, active
 from shardkv.tools.testkit.world.base.system import HostCoreState
 from shardkv.tools.testkit.world.base.tasks import MAX_AWAITS_WHILE_DYING, UnkillableTask, as_dead_host
-
-T = TypeVar("T")
 
 SPINS_PER_TIME_STEP, SPIN_TIME_STEP_S = 100, 0.001
 """The virtual time that passes for every `SPINS_PER_TIME_STEP` loop iterations without a wait.
@@ -65,7 +63,7 @@ class HostLoopDriver:
                 self._host.loop = None
             self._finalize_after_crash(collect=not active.dying)  # after a crash, the host does that
 
-    async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
+    async def run[T](self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run `program(*args)` as a task of the asyncio loop, and return its result. Await this from a Trio task of the
         host."""
         __tracebackhide__ = True
@@ -94,7 +92,7 @@ class HostLoopDriver:
         __tracebackhide__ = True
         try:
             await self.run(program)
-        except (trio.Cancelled, HostDown):
+        except trio.Cancelled, HostDown:
             raise
         except BaseException as error:  # noqa: BLE001  # tidy: the test gets it
             self._host.simulation.fail(error)

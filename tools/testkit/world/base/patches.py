@@ -252,7 +252,7 @@ def _swap_module_globals(table: dict[int, Any]) -> None:
     """
     modules = list(sys.modules.values())
     # A sweep runs thousands of worlds with the same modules, and this comparison needs no loop in Python.
-    if len(modules) != len(_scanned_modules) or any(map(operator.is_not, modules, _scanned_modules)):
+    if len(modules) != len(_scanned_modules) or any(map(operator.is_not, modules, _scanned_modules, strict=False)):
         _globals_to_swap[:] = _references_to_swap(table)
         _scanned_modules[:] = modules
     for module, key in _globals_to_swap:

@@ -6,7 +6,7 @@ import contextvars
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakKeyDictionary
 
 import trio
@@ -20,7 +20,6 @@ from shardkv.tools.testkit.world.base.virtual_time import VirtualClock
 if TYPE_CHECKING:
     from shardkv.tools.testkit.world.base.clock_drift import DriftingClock
 
-T = TypeVar("T")
 
 START_WALL_TIME_S = 1_800_000_000.0
 """Wall time when a world begins: 15 January 2027, 08:00 UTC."""
@@ -125,7 +124,7 @@ class HostCoreState:
         self.parts: dict[type, Any] = {HostCoreState: self}
         """The host's components from the higher layers, such as its ports and its files, by their class."""
 
-    def part(self, kind: type[T]) -> T:
+    def part[T](self, kind: type[T]) -> T:
         """Return the host's component of the class `kind`."""
         found: T = self.parts[kind]
         return found

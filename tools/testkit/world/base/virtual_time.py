@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
-T = TypeVar("T")
 NEVER = float("inf")
 
 
-def run_virtual(main: Callable[[], Awaitable[T]], clock: VirtualClock | None = None) -> T:
+def run_virtual[T](main: Callable[[], Awaitable[T]], clock: VirtualClock | None = None) -> T:
     """Run `main` as `trio.run` does, but in virtual time, and return its result."""
     clock = clock or VirtualClock()
     return trio.run(main, clock=clock, instruments=[clock])

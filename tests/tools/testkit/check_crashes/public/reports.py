@@ -139,7 +139,7 @@ def test_mitmproxy(tmp_path):
         try:
             with Path("flows").open("rb") as file:
                 found.extend(flow.id for flow in flows.FlowReader(file).stream())
-        except (FileNotFoundError, IndexError, exceptions.FlowReadException):  # half a record at the end does no harm
+        except FileNotFoundError, IndexError, exceptions.FlowReadException:  # half a record at the end does no harm
             pass
         assert not returned or set(saved) <= set(found), "a saved flow cannot be read"
 
