@@ -14,6 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from itertools import takewhile
+from operator import eq
 from zlib import crc32
 
 from shardkv.store.engine import CorruptRecord
@@ -33,6 +35,12 @@ def prefix_stop(prefix: bytes) -> bytes | None:
     """Return the smallest key that is greater than all keys with this prefix; None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
+
+
+def common_prefix(lowest: bytes, highest: bytes) -> bytes:
+    """Return the longest prefix of all keys from `lowest` to `highest`."""
+    equal = takewhile(bool, map(eq, lowest, highest, strict=False))
+    return lowest[: sum(equal)]
 
 
 RECORD_VERSION = 1

@@ -7,8 +7,8 @@ import sqlite3
 from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
-from os.path import commonprefix
 
+from shardkv.store.records import common_prefix
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.history.write_runs import LoggedWrite, WriteRun
 
@@ -42,7 +42,7 @@ class DestroyedKeys:
     @property
     def prefix(self) -> bytes:
         """The longest common prefix of the keys."""
-        return commonprefix([self.lowest, self.highest]) or b""  # noqa: RUF071  # keys are not paths
+        return common_prefix(self.lowest, self.highest)
 
     @property
     def is_mostly_new(self) -> bool:

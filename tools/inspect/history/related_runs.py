@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from heapq import nlargest, nsmallest
 from operator import attrgetter
-from os.path import commonprefix
 from typing import NamedTuple
 
+from shardkv.store.records import common_prefix
 from shardkv.tools.inspect.history.mass_writes import mass_writes_affecting_key
 from shardkv.tools.inspect.history.recent_writes import trim_to_separator
 from shardkv.tools.inspect.history.write_run_names import RunName
@@ -143,8 +143,7 @@ def runs_around_key(runs: Sequence[WriteRun], key: bytes) -> RunsAroundKey:
     shown = {*nlargest(MAX_SMALL_RUNS_SHOWN // 2, small, key=attrgetter("destroyed"))}
     rest = (run for run in small if run not in shown)
     shown |= {*nsmallest(MAX_SMALL_RUNS_SHOWN - len(shown), rest, key=lambda run: _gap_to_nearest_run_ms(run, anchors))}
-    # `commonprefix` is typed to return "" for an empty list. `ranges` is never empty, so `or` is for the type checker.
-    prefix = commonprefix([*ranges]) or b""  # noqa: RUF071  # keys are not paths
+    prefix = common_prefix(min(ranges), max(ranges))
     related = [run for run in related if run.is_batch or run in shown]
     return RunsAroundKey(suspects, parts, related, len(small) - len(shown), mass_writes, prefix)
 
