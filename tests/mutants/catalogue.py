@@ -632,7 +632,7 @@ CLIENTS = (
         "the task that asks for the controllers' addresses raises in the client's loop if a peer is down",
         (
             NOT_CONTAINED,
-            Edit("shardkv.client.controller_caller", "except (CallFailed, CodecError):", "except CodecError:"),
+            Edit("shardkv.client.controller_caller", "except CallFailed, CodecError:", "except CodecError:"),
         ),
     ),
     Mutant(

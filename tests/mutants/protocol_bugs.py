@@ -112,12 +112,12 @@ BUGS = [
             ),
             Edit(
                 RECORDS,
-                "            return await self.store.put(key, value, version)\n        except (VersionMismatch, NoKey, Maybe):\n",
+                "            return await self.store.put(key, value, version)\n        except VersionMismatch, NoKey, Maybe:\n",
                 "            new = await self.store.put(key, value, version)\n"
                 "            if key == CURRENT_CONFIG_KEY:\n"
                 "                self._seen = value, new\n"
                 "            return new\n"
-                "        except (VersionMismatch, NoKey, Maybe):\n",
+                "        except VersionMismatch, NoKey, Maybe:\n",
             ),
         ),
     ),

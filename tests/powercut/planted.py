@@ -39,8 +39,8 @@ STORE = (
         (
             Edit(
                 _ENGINE,
-                "            sync_file(copy)\n        except (lmdb.Error, OSError):",
-                "        except (lmdb.Error, OSError):",
+                "            sync_file(copy)\n        except lmdb.Error, OSError:",
+                "        except lmdb.Error, OSError:",
             ),
         ),
     ),

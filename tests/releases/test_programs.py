@@ -32,7 +32,13 @@ class Step(NamedTuple):
     new: str
 
 
-STEPS: list[Step] = []
+def copy_again(file: str) -> Step:
+    """The step of replacing an example by today's copy."""
+    path = f"docs/examples/{file}"
+    return Step(file, file, released_files()[path], (ROOT / path).read_text(encoding="utf-8"))
+
+
+STEPS = [copy_again("save-output.sh")]
 """If you break an example on purpose, add the changelog's step here."""
 
 PYTEST = "-m pytest -p no:cacheprovider --basetemp data {file}"
@@ -109,10 +115,17 @@ def upgraded(examples: Examples, steps: list[Step]) -> Examples:
     return examples
 
 
+def is_same(file: str, old: str, today: str | None) -> bool:
+    """Whether two copies are equal, apart from the layout of Python code."""
+    if today is not None and file.endswith(".py"):
+        return ast.dump(ast.parse(old)) == ast.dump(ast.parse(today))
+    return old == today
+
+
 def is_run_elsewhere(path: str, old: Examples, today: Examples) -> bool:
     """Whether CI runs today's copy, and neither it nor a part of its project differs from the old one."""
     used = [path, *(other for other in old if is_part(other) and Path(other).parent == Path(path).parent)]
-    return entry(RUN_BY, path) is not None and all(old[file] == today.get(file) for file in used)
+    return entry(RUN_BY, path) is not None and all(is_same(file, old[file], today.get(file)) for file in used)
 
 
 def not_run(old: Examples, today: Examples) -> list[str]:
