@@ -10,6 +10,7 @@ from dataclasses import is_dataclass
 from pathlib import Path
 from typing import Any
 
+import sphinx.util.typing
 from docutils import nodes
 from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
@@ -22,6 +23,9 @@ autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 autodoc_typehints_format = "short"
 default_role = "literal"
+
+# Sphinx drops the `K` of `Iterable[K]` if `K` is from the module `typing`, to which Python assigns all type parameters.
+sphinx.util.typing.is_system_TypeVar = lambda _: False
 
 
 def skip_field(_app: Sphinx, _what: str, _name: str, value: object, skip: bool, _options: object) -> bool | None:
