@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.shell import command
-from shardkv.tools.pytest_plugin.items import SweepVerdict, file_of, state_of, uses_fixture
+from shardkv.tools.pytest_plugin.items import SweepVerdict, state_of, uses_fixture
 from shardkv.tools.pytest_plugin.options import option_value
 from shardkv.tools.pytest_plugin.private_names import UnknownPytest, using_private_names
 from shardkv.tools.pytest_plugin.story import add_to_story
@@ -132,7 +132,7 @@ def _write_shrunk_test(item: pytest.Function, seed: int, plan: Plan, *, is_small
     try:
         lines = _shrunk_test_source(item, name, seed, plan, is_smallest=is_smallest)
         source = "".join(f"{line}\n" for line in lines).encode()
-        path = _write_without_replacing(file_of(item).parent, name, source)
+        path = _write_without_replacing(item.path.parent, name, source)
     except (ValueError, OSError) as error:
         return f"it is not written as a test: {error}"
     return f"the same as a test: {command('pytest', Path(os.path.relpath(path, item.config.invocation_params.dir)))}"

@@ -1,4 +1,4 @@
-"""The pytest plugin in projects that have the same names, an old pytest, or another Trio. Their tests run as without
+"""The pytest plugin in projects that have the same names, a later pytest, or another Trio. Their tests run as without
 it."""
 
 from __future__ import annotations
@@ -16,20 +16,7 @@ import _pytest
 import pytest
 
 from shardkv.tools.pytest_plugin.options import OPTIONS
-from tests.tools.installed import CHECKOUT, LIMIT_S, made_once, pip
-
-EXAMPLES = CHECKOUT / "docs/examples"
-OLDEST_WITH_PYTEST_TRIO = "pytest==7.2.1 pluggy==1.0.0"
-OLD = [
-    pytest.param(packages, marks=pytest.mark.system)
-    for packages in (
-        "pytest==6.2.5 pluggy==0.13.1",
-        "pytest==7.0.1 pluggy==0.13.1",
-        OLDEST_WITH_PYTEST_TRIO,
-        "pytest==7.4.4",
-        "pytest==8.3.5",
-    )
-]
+from tests.tools.installed import LIMIT_S
 
 
 @dataclass(frozen=True)
@@ -37,7 +24,7 @@ class Project:
     """Somebody's folder with tests. Only the plugins that a command names are loaded, in that order."""
 
     folder: Path
-    packages: Path | None
+    packages: Path | None = None
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -53,31 +40,15 @@ class Project:
         return done.stdout + done.stderr
 
     def pytest(self, line: str, plugins: str = "shardkv") -> str:
-        """What pytest says. Warnings are errors, except those of an old pytest about a newer Python."""
-        strict = ["-W", "error"] + (["-W", "ignore::DeprecationWarning"] if self.packages else [])
-        return self.python("-m", "pytest", *strict, *(f"-p{name}" for name in plugins.split()), *shlex.split(line))
+        """What pytest says. Warnings are errors."""
+        return self.python(
+            "-m", "pytest", "-W", "error", *(f"-p{name}" for name in plugins.split()), *shlex.split(line)
+        )
 
 
-@pytest.fixture(params=[pytest.param("", id="today"), *OLD])
-def project(request: pytest.FixtureRequest, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Project:
-    def install(folder: Path) -> None:
-        command = [
-            *pip(),
-            "install",
-            "--quiet",
-            "--no-input",
-            "--no-compile",
-            "--target",
-            folder,
-            *request.param.split(),
-        ]
-        done = subprocess.run(command, capture_output=True, text=True)
-        if done.returncode and re.search(r"No matching distribution|NewConnectionError", done.stderr):
-            pytest.skip("pip's index is not reachable")
-        assert done.returncode == 0, done.stderr
-
-    name = re.sub(r"\W+", "-", request.param)
-    return Project(tmp_path, made_once(tmp_path_factory, name, install) if name else None)
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    return Project(tmp_path)
 
 
 def result(said: str) -> str:
@@ -154,11 +125,10 @@ def test_it(request, shardkv_sim, shardkv_seed):
 def test_names_that_are_free_stay_ours(project: Project) -> None:
     """Their values are not taken for paths, and the command that repeats a failure has the names that work."""
     project.write(FREE_NAMES)
-    path = "deep/down" if project.packages else ""  # an old pytest does not look into `testpaths` first
-    said = project.pytest(f"--sim-seeds 4-5 --tb=short --sim-limit 9 --mine=x --sim-seed {path}")
+    said = project.pytest("--sim-seeds 4-5 --tb=short --sim-limit 9 --mine=x --sim-seed")
     assert result(said) == "1 failed, 1 passed"
     assert "pytest deep/down/later/test_it.py::test_it --shardkv-sim-seed 5 --sim-limit 9\n" in said
-    said = project.pytest(f"--help {path}")
+    said = project.pytest("--help")
     assert re.findall(r"--shardkv-[\w-]+", said) == ["--shardkv-sim-seed"] and "--shrink" in said
 
 
@@ -380,47 +350,18 @@ class TestOwnCluster(TestIt):
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.system
-@pytest.mark.parametrize("project", [OLDEST_WITH_PYTEST_TRIO], indirect=True)
-def test_async_fixtures_of_a_class_work_with_pytest_7(project: Project) -> None:
+def test_async_fixtures_of_a_class_share_the_instance_of_its_test(project: Project) -> None:
     project.write({"test_it.py": IN_A_CLASS})
     said = project.pytest("-k '[sim or test_workload'", "shardkv pytest_trio.plugin")
-    assert result(said) == "4 passed, 1 deselected" and "pytest-7.2" in said
-
-
-FOUR_OF_EACH_FILE = """
-from itertools import groupby
-
-def pytest_collection_modifyitems(items):
-    files = groupby([item for item in items if "[real" not in item.name], key=lambda item: item.path)
-    items[:] = [item for _, tests in files for item in list(tests)[:4]]
-"""
+    assert result(said) == "4 passed, 1 deselected"
 
 
 @pytest.mark.slow
-@pytest.mark.process
-@pytest.mark.system
-@pytest.mark.parametrize("project", [OLDEST_WITH_PYTEST_TRIO], indirect=True)
-@pytest.mark.parametrize("name", sorted({file.parent.name for file in EXAMPLES.glob("*/test_*.py")}))
-def test_the_examples_pass_with_pytest_7(project: Project, name: str) -> None:
-    """Up to four tests of each file. Without sweeps and real halves, to save time."""
-    shutil.copytree(EXAMPLES / name, project.folder, dirs_exist_ok=True)
-    project.write({"sample.py": FOUR_OF_EACH_FILE})
-    said = project.pytest("--sim-points none", "shardkv pytest_trio.plugin sample")
-    assert re.fullmatch(r"\d+ passed", result(said)) and "pytest-7.2" in said, said
-
-
-@pytest.fixture
-def today(tmp_path: Path) -> Project:
-    return Project(tmp_path, None)
-
-
-@pytest.mark.slow
-def test_a_trio_that_cannot_be_imported_fails_only_simulated_tests(today: Project) -> None:
-    today.write(
+def test_a_trio_that_cannot_be_imported_fails_only_simulated_tests(project: Project) -> None:
+    project.write(
         {"trio.py": "raise ImportError", "test_it.py": "def test_theirs(): pass\nasync def test_ours(world): pass"}
     )
-    assert result(today.pytest("")) == "1 passed, 1 error"
+    assert result(project.pytest("")) == "1 passed, 1 error"
 
 
 OTHER_TRIO = """
@@ -438,9 +379,9 @@ async def test_ours(world):
 
 
 @pytest.mark.slow
-def test_a_trio_with_other_private_names_fails_only_simulated_tests(today: Project) -> None:
-    today.write({"test_it.py": OTHER_TRIO})
-    said = today.pytest("")
+def test_a_trio_with_other_private_names_fails_only_simulated_tests(project: Project) -> None:
+    project.write({"test_it.py": OTHER_TRIO})
+    said = project.pytest("")
     assert result(said) == "1 passed, 1 error"
     assert re.search(
         r"^shardkv cannot simulate with Trio .*: install an older Trio or a newer shardkv$", said, re.MULTILINE
