@@ -37,7 +37,6 @@ from shardkv.raftlog.codec import (
     CodecError,
     checked_array,
     dumps,
-    dumps_interrupt_safe,
     loads_stored,
     pack_entry,
     pack_hard_state,
@@ -327,7 +326,7 @@ def write_group_and_wall_time(txn: WriteTxn, stored: StoredTime | None, boot: in
     `boot` is the number of the peer's current start, counted from 1, or 0 for a server without a Raft log.
     """
     if stored is not None:
-        txn.put("meta", b"clock", dumps_interrupt_safe([*stored, boot]))
+        txn.put("meta", b"clock", dumps([*stored, boot]))
 
 
 def read_group_and_wall_time(txn: ReadTxn, boot: int = 0) -> StoredTime | None:

@@ -32,7 +32,7 @@ from shardkv.machine.shards import (
 )
 from shardkv.machine.watches import BufferedNotifications, RecentlyChangedKeys, Watch, Watchers
 from shardkv.raftlog import features, sessions
-from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
+from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.hooks import Hooks
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
 from shardkv.raftlog.types import HIGHEST_LEVEL
@@ -92,7 +92,6 @@ OLD_EPOCH_REASON = "the controllers were rebuilt, and these are older ones: stop
 
 
 _SERVING_OR_FROZEN = (State.SERVING, State.FROZEN)
-_SERVING, _GET_METHOD = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
 _PROPOSER_KIND_CONTROLLERS = ProposerKind.CONTROLLERS
 _EXPIRE_COMMAND = encode_command(Expire())
 _LIGHT_COMMAND_PREFIXES = encoded_prefixes(lambda kind: kind.light)
@@ -227,7 +226,7 @@ class VersionedMachine:
         if contents is not None:
             return contents.scope
         _, record, scope = self._cached_shard(txn, shard)
-        return scope if record.state is _SERVING else None
+        return scope if record.state is State.SERVING else None
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
         """Return whether feature level `level` has this command.
@@ -276,7 +275,7 @@ class VersionedMachine:
         if tick is not None:
             reply.append(tick)
         if type(found) is not Transact:
-            return dumps_numbers(reply)  # a put or a delete sets no ttl, and replies only with numbers
+            return dumps(reply)  # a put or a delete sets no ttl
         if contents.expiring:  # the leader must propose enough EXPIREs to keep up with these rows
             self._debt.add(contents.expiring, at.position.term)
             contents.expiring = 0
@@ -351,7 +350,7 @@ class VersionedMachine:
         """Open a shard's contents for changes until `settle`. If this group does not serve it, return only its
         record."""
         record = self.record(txn, shard)
-        if record.state is not _SERVING:
+        if record.state is not State.SERVING:
             return record
         recent = self._recent.get(shard)
         # After a move or a snapshot, the remembered keys do not lead up to this record: watches would miss changes.
@@ -381,7 +380,7 @@ class VersionedMachine:
             shard = int.from_bytes(scope[:2], "big")
             _, record, present = self._cached_shard(txn, shard)
             # Rows of another incarnation are garbage, and those of a frozen or staged shard must match their summary.
-            if present == scope and record.state is _SERVING:
+            if present == scope and record.state is State.SERVING:
                 first_ms = first - record.ahead_ms
                 served.append((shard, 0 if first <= record.time_ms else first_ms, first_ms))
         return served
@@ -480,7 +479,7 @@ class VersionedMachine:
         READ_SHARD, STATUS and IDENTITY work in any view of any peer. All other methods need the leader's latest view.
         """
         try:
-            if method == _GET_METHOD:  # the most frequent read skips the slow lookups of enum members below
+            if method == Method.GET:  # the most frequent read
                 return self.get(txn, args[0], now_ms)
             match method:
                 case Method.GET_MANY:
@@ -503,7 +502,7 @@ class VersionedMachine:
                 case Method.TICK:
                     _, record, scope = self._cached_shard(txn, self.checked_shard(txn, args[0]))
                     tick = sessions.counters(txn, scope).tick
-                    return [int(Code.OK), tick] if record.state is _SERVING else wrong_group_reply(record)
+                    return [int(Code.OK), tick] if record.state is State.SERVING else wrong_group_reply(record)
                 case Method.IDENTITY:
                     return [int(Code.OK), self.identity(txn)]
                 case Method.STATUS:
@@ -520,7 +519,7 @@ class VersionedMachine:
         """Answer GET."""
         shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._cached_shard(txn, shard)
-        if record.state is not _SERVING:
+        if record.state is not State.SERVING:
             return wrong_group_reply(record)
         return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
 
@@ -528,7 +527,7 @@ class VersionedMachine:
         """Answer TTL, or with `as_time` EXPIRY."""
         shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._cached_shard(txn, shard)
-        if record.state is not _SERVING:
+        if record.state is not State.SERVING:
             return wrong_group_reply(record)
         row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
         if row is None:
@@ -546,7 +545,7 @@ class VersionedMachine:
         shard = self.checked_shard(txn, shard)
         watch = Watch(shard, prefix, exact)
         _, record, scope = self._cached_shard(txn, shard)
-        if record.state is not _SERVING:
+        if record.state is not State.SERVING:
             return wrong_group_reply(record)
         if after is None:  # a new watch only asks for the position at which to begin
             return [int(Code.OK), record.changes, []]
@@ -613,7 +612,7 @@ class VersionedMachine:
         """Answer SCAN. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
         record = self.record(txn, shard)
-        if record.state is not _SERVING:
+        if record.state is not State.SERVING:
             return wrong_group_reply(record)
         now_ms = now_ms and now_ms + record.ahead_ms
         scope, ahead_ms = shard_key_prefix(shard, record), record.ahead_ms if expiry else None

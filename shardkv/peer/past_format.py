@@ -24,7 +24,7 @@ from shardkv.raftlog.codec import (
     CodecError,
     checked_array,
     dumps,
-    dumps_interrupt_safe,
+    dumps_large,
     loads_stored,
     unpack_entry,
     unpack_log_id,
@@ -76,8 +76,7 @@ def compute_checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
 
 def encode_frame(kind: FrameKind, value: Any) -> bytes:
     """Encode one frame."""
-    # It copies long data only once.
-    payload = dumps_interrupt_safe(value) if kind is FrameKind.ENTRIES else dumps(value)
+    payload = dumps_large(value) if kind is FrameKind.ENTRIES else dumps(value)
     return _FRAME_HEADER_STRUCT.pack(_FRAME_FORMAT_VERSION, kind, len(payload), crc32(payload, kind)) + payload
 
 

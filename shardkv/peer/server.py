@@ -48,16 +48,6 @@ from shardkv.wire.replies import code_in, decode_reply_array, idle_watch_positio
 
 REPLY_FAILPOINT = failpoint("reply", "the reply to a write is known, but not sent yet")
 
-# Python 3.11 takes long to find the member of an enum.
-_GET_METHOD, _WRITE_METHOD, _MOVE_METHOD, _READ_SHARD_METHOD = Method.GET, Method.WRITE, Method.MOVE, Method.READ_SHARD
-_READ_LIVE_METHOD = Method.READ_LIVE
-_DISPATCH_READ, _DISPATCH_READ_ANYWHERE, _DISPATCH_WRITE, _DISPATCH_WATCH = (
-    Dispatch.READ,
-    Dispatch.READ_ANYWHERE,
-    Dispatch.WRITE,
-    Dispatch.WATCH,
-)
-
 _OK, _WRONG_GROUP = int(Code.OK), int(Code.WRONG_GROUP)
 _ENCODED_WRONG_GROUP = bytes([_WRONG_GROUP])
 """The second byte of an encoded reply is its code."""
@@ -136,12 +126,12 @@ class GroupServer:
 
     def _serve(self, call: Call) -> None:
         way = call.row.way
-        if way is _DISPATCH_WRITE:
+        if way is Dispatch.WRITE:
             self._write(call)
-        elif way is _DISPATCH_READ or way is _DISPATCH_READ_ANYWHERE:
+        elif way is Dispatch.READ or way is Dispatch.READ_ANYWHERE:
             self._now_ms = self._now_ms or self.group.time_ms()
             self._read(call, self._now_ms)
-        elif way is _DISPATCH_WATCH:
+        elif way is Dispatch.WATCH:
             if call.method == Method.LOCK_TURN:
                 self._locks.serve(call)
             else:
@@ -165,19 +155,19 @@ class GroupServer:
                     self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
                 elif type(found) is not list:
                     call.reply(self._failed_read_reply(found))
-                elif call.method == _READ_LIVE_METHOD:
+                elif call.method == Method.READ_LIVE:
                     call.reply(self.page_reply(found))
                 elif not anywhere:
                     if found[0] != _WRONG_GROUP:
                         self._count_served()
                     call.reply(found)
                 else:
-                    call.reply(self._shard_page(call, found) if call.method == _READ_SHARD_METHOD else found)
+                    call.reply(self._shard_page(call, found) if call.method == Method.READ_SHARD else found)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)
 
-        anywhere = call.row.way is _DISPATCH_READ_ANYWHERE
-        self.group.when_readable(read, answer, early=call.method == _GET_METHOD, anywhere=anywhere, caller=call.request)
+        anywhere = call.row.way is Dispatch.READ_ANYWHERE
+        self.group.when_readable(read, answer, early=call.method == Method.GET, anywhere=anywhere, caller=call.request)
 
     def _expire_first(self, call: Call, again: Callable[[Call], None]) -> None:
         """Submit an EXPIRE for the keys that are due, and then call `again(call)`. All reads that wait share one log
@@ -262,7 +252,7 @@ class GroupServer:
     def _write(self, call: Call) -> None:
         operation = call.args[0]
         # The `PermissionFilter` checks only the method. Without this, a token that may write could move shards.
-        if call.method == _WRITE_METHOD and self.machine.moves_shards(operation.command):
+        if call.method == Method.WRITE and self.machine.moves_shards(operation.command):
             call.reply(error(Code.BAD_REQUEST, "a command that moves shards is sent as MOVE"))
             return
 
@@ -274,7 +264,7 @@ class GroupServer:
                 if self._debt.rows >= TTL_WRITES_PER_EXTRA_EXPIRE and isinstance(outcome, Applied):
                     self._propose_owed_expires(outcome.at.term)
                 body = self.encode(outcome)
-                if call.method == _WRITE_METHOD:
+                if call.method == Method.WRITE:
                     # Only an applied write has an encoded reply. One that met a frozen shard must not slow the move.
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
                         self._count_served()
@@ -288,7 +278,7 @@ class GroupServer:
 
         operation.token = self.author_of(call.request)
         # A step of a move has no session, but may be repeated. So its repeats may share one log entry.
-        self.group.submit(operation, reply, idempotent=call.method == _MOVE_METHOD)
+        self.group.submit(operation, reply, idempotent=call.method == Method.MOVE)
 
     def encode(self, outcome: OperationOutcome) -> Any:
         """Return the reply for the outcome of a write."""

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from shardkv.config import MAX_CONFIG_NUM, MAX_GID, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, checked_array, dumps, dumps_interrupt_safe, loads, short_repr
+from shardkv.raftlog.codec import CodecError, checked_array, dumps, dumps_large, loads, short_repr
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.wire.limits import (
     INT64_MAX,
@@ -708,13 +708,13 @@ def encode_command(command: Command) -> bytes:
     """Encode a command. Limits are checked when it is decoded."""
     tag = int(COMMAND_SPECS[type(command)].code)
     if isinstance(command, Transact):
-        return dumps_interrupt_safe([tag, *_pack_transaction(command)])
+        return dumps_large([tag, *_pack_transaction(command)])
     if isinstance(command, (Put, Delete)):
-        return dumps_interrupt_safe([tag, *command])
+        return dumps_large([tag, *command])
     fields: tuple[Any, ...] = command
     if isinstance(command, ShardHandoverCommand) and command.level < features.LEVEL_IN_MOVE_COMMANDS:
         fields = fields[:-1]
-    return dumps_interrupt_safe([tag, *map(_pack_field, fields)])
+    return dumps_large([tag, *map(_pack_field, fields)])
 
 
 def _pack_field(field: Any) -> Any:

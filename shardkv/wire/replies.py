@@ -31,7 +31,6 @@ from shardkv.wire.protocol import COMMAND_SPECS, STEP_SPECS, Command, GetStep, M
 from shardkv.wire.shard_copy import ShardSummary, checked_copy_position, unpack_summary
 
 _CODE_BY_NUMBER = {int(code): code for code in Code}
-_OK = Code.OK  # Python 3.11 takes long to find the member of an enum
 _UINT64_MAX = (1 << 64) - 1
 
 # --- every reply ------------------------------------------------------------------------------------------------------
@@ -393,7 +392,7 @@ def get_many_results_of(count: int, reply: Reply) -> list[Versioned | Code | Non
     found: list[Versioned | Code | None] = []
     for one in checked_array(reply.fields[0], count):
         code = code_in(checked_array(one))
-        if code is _OK and len(one) == 3 and type(one[1]) is bytes and type(one[2]) is int:
+        if code is Code.OK and len(one) == 3 and type(one[1]) is bytes and type(one[2]) is int:
             found.append(Versioned(one[1], one[2]))
         elif code in (Code.NO_KEY, Code.LATER, Code.WRONG_GROUP):
             found.append(None if code is Code.NO_KEY else code)

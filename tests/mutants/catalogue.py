@@ -74,7 +74,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.machine.kv_machine",
-                "        if record.state is not _SERVING:\n            return wrong_group_reply(record)\n"
+                "        if record.state is not State.SERVING:\n            return wrong_group_reply(record)\n"
                 "        return versioned.get(",
                 "        if record.state not in (State.SERVING, State.FROZEN):\n            return wrong_group_reply(record)\n"
                 "        return versioned.get(",
@@ -87,7 +87,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.machine.kv_machine",
-                "        if record.state is not _SERVING:\n            return record\n",
+                "        if record.state is not State.SERVING:\n            return record\n",
                 "        if record.state not in (State.SERVING, State.FROZEN):\n            return record\n",
             ),
         ),
@@ -197,7 +197,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.peer.server",
-                "        if call.method == _WRITE_METHOD and self.machine.moves_shards(operation.command):\n",
+                "        if call.method == Method.WRITE and self.machine.moves_shards(operation.command):\n",
                 "        if False:\n",
             ),
         ),

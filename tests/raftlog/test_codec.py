@@ -18,8 +18,7 @@ from shardkv.raftlog.codec import (
     CodecError,
     decode_message,
     dumps,
-    dumps_interrupt_safe,
-    dumps_numbers,
+    dumps_large,
     encode_message,
     loads,
     pack_entry,
@@ -143,13 +142,6 @@ def fails_with_codec_error_only(decode: Callable[[Any], Any], value: Any) -> Non
         decode(value)
     except CodecError as error:
         assert len(str(error)) < 300
-
-
-@given(
-    st.lists(st.sampled_from([0, 23, 24, 255, 256, 65535, 65536, (1 << 32) - 1, 1 << 32, (1 << 64) - 1]), max_size=23)
-)
-def test_numbers_are_encoded_as_any_other_array(numbers: list[int]) -> None:
-    assert dumps_numbers(numbers) == dumps(numbers)
 
 
 @given(st.binary(max_size=80))
@@ -319,4 +311,4 @@ def test_an_error_shows_little_of_a_large_value() -> None:
     st.recursive(st.none() | st.booleans() | st.integers() | st.binary(max_size=300) | st.text(CHARACTERS), st.lists)
 )
 def test_plain_values_are_encoded_like_all_others(value: object) -> None:
-    assert dumps_interrupt_safe(value) == dumps(value)
+    assert dumps_large(value) == dumps(value)

@@ -12,7 +12,7 @@ from shardkv.raftlog.codec import (
     CodecError,
     decode_message,
     dumps,
-    dumps_interrupt_safe,
+    dumps_large,
     find_value_end,
     loads,
     pack_entry,
@@ -150,7 +150,7 @@ def test_a_decoder_takes_the_last_right_value_and_none_of_its_wrong_neighbours(d
 )
 def test_the_fast_encoder_and_the_reader_of_heads_agree_with_cbor_at_each_width(number):
     value = [number, *([bytes(number), [None] * number] if 0 <= number <= 256 else [])]
-    assert dumps_interrupt_safe(value) == cbor2.dumps(value) and dumps_interrupt_safe(number) == cbor2.dumps(number)
+    assert dumps_large(value) == cbor2.dumps(value) and dumps_large(number) == cbor2.dumps(number)
     if 0 <= number < 1 << 64:
         assert read_head(cbor2.dumps(number), 0) == (0, number, len(cbor2.dumps(number)))
 

@@ -23,7 +23,7 @@ from shardkv.client.api import find_token
 from shardkv.client.in_flight import InFlightByteLimiter
 from shardkv.client.router import Router
 from shardkv.client.session import MAX_OPEN_WRITES_PER_SHARD, ShardSession
-from shardkv.raftlog.codec import dumps, dumps_interrupt_safe
+from shardkv.raftlog.codec import dumps, dumps_large
 from shardkv.raftlog.net import tcp_shared
 from shardkv.raftlog.net.client_connection import ClientConnection
 from shardkv.raftlog.net.frames import encode_request
@@ -661,7 +661,7 @@ def test_a_request_is_encoded_as_cbor2_does_it_but_without_python_calls_that_los
         )
     finally:
         sys.setprofile(None)
-    assert request == dumps([1, 2, items[:-5]]) and dumps_interrupt_safe(items) == dumps(items)
+    assert request == dumps([1, 2, items[:-5]]) and dumps_large(items) == dumps(items)
     assert "__instancecheck__" not in calls
 
 

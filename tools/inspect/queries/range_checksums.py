@@ -11,7 +11,7 @@ from pathlib import Path
 from zlib import crc32
 
 from shardkv.peer.past_format import PAST_DIR_NAME, FrameKind, compute_checkpoint, undo_records_leading_to
-from shardkv.raftlog.codec import dumps_interrupt_safe, loads_stored, pack_entry, read_head
+from shardkv.raftlog.codec import dumps, loads_stored, pack_entry, read_head
 from shardkv.raftlog.types import Entry
 from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.disk.peer_directory import OpenPeer, open_log, open_peer
@@ -38,7 +38,7 @@ def range_checksums(directory: Path, edges: list[int], log_only: bool = False) -
 def _encoded_entries(peer: OpenPeer, first: int, last: int) -> Iterator[tuple[int, int, bytes]]:
     entries = entries_backwards(peer.log, first, last)
     # A gap is left out. Then the count of its range falls short, and the sum is null.
-    return ((entry.index, 1, dumps_interrupt_safe(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
+    return ((entry.index, 1, dumps(pack_entry(entry))) for entry in entries if isinstance(entry, Entry))
 
 
 def _encoded_entries_from_log_only(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int, bytes]]:
@@ -71,9 +71,7 @@ def _encoded_ranges(peer: OpenPeer, edges: list[int]) -> Iterator[tuple[int, int
                 if bisect_right(edges, first) == bisect_right(edges, last):
                     yield first, count, payload[head_bytes:]
                 else:  # an edge divides the frame, so it must be decoded
-                    yield from (
-                        (packed[1], 1, dumps_interrupt_safe(packed)) for packed in reversed(loads_stored(payload))
-                    )
+                    yield from ((packed[1], 1, dumps(packed)) for packed in reversed(loads_stored(payload)))
                 last -= count
                 # No older entry was asked for.
                 if last < edges[0]:
