@@ -122,18 +122,6 @@ def _failpoint_iterator(point: Failpoint) -> Iterable[None]:
     return map(call, (point.reach,)) if point.spec else ()
 
 
-def _run_gc_if_due() -> None:
-    """Trigger a garbage collection now if one is nearly due.
-
-    Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a
-    limit. A commit makes very few. So make more than that now, and drop them.
-    """
-    list(map(set, _GC_TRIGGER_ITEMS))
-
-
-_GC_TRIGGER_ITEMS = ((),) * 8
-
-
 class ThreadSharedEngine:
     """An `Engine` that a writer thread shares with the program's own threads. The writer thread uses `write`, which
     waits for its turn. All other threads use `draft` and `commit`, and never wait for a turn."""
@@ -179,7 +167,6 @@ class ThreadSharedEngine:
             map(setattr, (self,), ("_turn",), (_CommitTurn(),), strict=False),
             map(call, (turn.until_passed.release,)),
         )
-        _run_gc_if_due()
         try:
             done.extend(calls)
         except BaseException as error:  # tidy: whatever stops a commit, the turn must be passed on

@@ -51,7 +51,7 @@ def allow_reopen_after_fork(path: Path) -> Iterator[None]:
         except lmdb.Error as error:
             raise CannotOpen(
                 f"{path} cannot be opened after a fork, because py-lmdb {lmdb.__version__} lacks the private "
-                f"`lmdb._envid._file_key`: install lmdb 3.0.0, or fork before the first call ({error})"
+                f"`lmdb._envid._file_key`: install lmdb 3.1.0, or fork before the first call ({error})"
             ) from error
         return
     with _monkeypatch_mutex_by_pid.setdefault(os.getpid(), threading.Lock()):

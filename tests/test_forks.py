@@ -185,7 +185,7 @@ def test_no_module_of_a_peer_keeps_the_wall_clock_from_its_import():
 
 def test_a_fork_of_the_tests_process_has_the_original_popen():
     assert subprocess.Popen._execute_child.__module__ != "subprocess"
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # about threads, from Python 3.12 on
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # about threads
         if (pid := os.fork()) == 0:
             os._exit(subprocess.Popen._execute_child.__module__ != "subprocess")
     assert os.waitpid(pid, 0)[1] == 0

@@ -43,8 +43,8 @@ class KeepOwnError:
             return False
         if self._task is None or not isinstance(error, sys.modules["asyncio"].CancelledError):
             return is_trio_cancellation(error)  # Trio repeats it by itself
-        # asyncio delivers a cancellation only once. Not `cancel` now: before Python 3.13, that would hit the task even
-        # after a timeout has withdrawn its request.
+        # asyncio delivers a cancellation only once. Not `cancel` now: while an earlier request is still counted, that
+        # would hit the task even after a timeout has withdrawn its own.
         earlier_requests = max(0, min(self._requests_before, self._task.cancelling() - 1))
         self._task.get_loop().call_soon(self._cancel_again, earlier_requests, error.args[:1])
         return True

@@ -180,10 +180,9 @@ def _parse_length(data: bytes, at: int, end: int, kind: bytes) -> int:
         return -2
 
 
-# Atomic groups, since Python before 3.11.5 gets a possessive repeat of a group wrong.
-_QUOTED_PART_PATTERN = re.compile(rb"""\\(.)|'([^']*+)'|"((?>(?:[^"\\]++|\\.)*))["]""")
-_INLINE_WORD_PATTERN = re.compile(rb"""(?>(?:[^\s'"\\]++|\\.|'[^']*+'|"(?>(?:[^"\\]++|\\.)*)")+)""")
-_INLINE_COMMAND_PATTERN = re.compile(rb"(?>(?:\s++|%b)*)" % _INLINE_WORD_PATTERN.pattern)
+_QUOTED_PART_PATTERN = re.compile(rb"""\\(.)|'([^']*+)'|"((?:[^"\\]++|\\.)*+)["]""")
+_INLINE_WORD_PATTERN = re.compile(rb"""(?:[^\s'"\\]++|\\.|'[^']*+'|"(?:[^"\\]++|\\.)*+")++""")
+_INLINE_COMMAND_PATTERN = re.compile(rb"(?:\s++|%b)*+" % _INLINE_WORD_PATTERN.pattern)
 _ESCAPE_SEQUENCE_PATTERN = re.compile(rb'\\(["\\])')
 
 

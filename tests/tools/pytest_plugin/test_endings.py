@@ -378,10 +378,7 @@ def folder(tmp_path):
 @pytest.mark.slow
 @pytest.mark.process
 def test_a_timeout_ends_the_peers_and_its_report_shows_them(tmp_path, folder):
-    # Other styles parse source code, which fails on CPython 3.11 if the broken loop's tasks are collected meanwhile.
-    said = run_test_file(
-        tmp_path, HEAD + TIMEOUT, "-k", "[real", "-Wdefault", "--tb=native", "--basetemp=temp", others=True
-    )
+    said = run_test_file(tmp_path, HEAD + TIMEOUT, "-k", "[real", "-Wdefault", "--basetemp=temp", others=True)
     assert "did not start" not in said and re.search(r"server-1-0: .*, term \d", said), said
     assert [peer.is_running() for peer in find_peer_processes(folder)] == [False, False]
 

@@ -180,7 +180,7 @@ class CrashTest:
             )
         raised, gaps = "", list[str]()
         if injector:
-            raised, gaps = injector.run(function, self.runner)
+            raised = injector.run(function, self.runner)
         else:
             function()
         if who == ACTION_LABEL:

@@ -11,11 +11,9 @@ import errno
 import json
 import mmap
 import os
-import select
 import signal
 import socket
 import struct
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -32,9 +30,6 @@ from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
 
 GAP_SHORT_WRITES = "short writes, because pidfd_getfd is not permitted here (in Docker, use --cap-add SYS_PTRACE)"
-GAP_THREAD_NOT_JOINED = (
-    "the exit during a thread's work: this Python does not wait for a thread whose join() was interrupted"
-)
 _DESCRIPTOR_CALL_VERBS = {"close": "close", "fsync": "fsync", "fdatasync": "fsync", "ftruncate": "truncate"}
 _DESCRIPTOR_CALL_VERBS |= {"fallocate": "allocate"}
 _PATH_CALL_ARGUMENTS = {
@@ -171,14 +166,13 @@ class Injector:
         `run`."""
         return self._writes.remarks() if self._writes else []
 
-    def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> tuple[str, list[str]]:
+    def run(self, function: Callable[[], object], runner: asyncio.Runner | None) -> str:
         """In the forked process, call `function`, the code under test, and allow this injector's fault (SIGINT or a
         full disk) to happen during the call. `runner` is the program's asyncio runner, if it has one.
 
-        Return the text of the exception that the fault made it raise ("" if none), and descriptions, for the test's
-        summary, of what could not be tested about the program's exit.
+        Return the text of the exception that the fault made it raise ("" if none).
         """
-        pid, raised, gaps = os.getpid(), "", list[str]()
+        pid, raised = os.getpid(), ""
         handlers = ExitHandlers()  # only now: a handler of `setup` may be the test's own cleanup of the folder
         try:
             try:
@@ -196,9 +190,10 @@ class Injector:
             raised = RunOutcome.of(error).error
         if self.fault and self._flags[_INJECTED_FLAG_INDEX]:
             if raised or self.fault.kind == "interrupt":
-                gaps, self.due_handlers = _run_interpreter_shutdown(runner), handlers
+                _run_interpreter_shutdown(runner)
+                self.due_handlers = handlers
             thread_and_subtest_errors.clear()
-        return raised, gaps
+        return raised
 
     # --- in the test
     # -----------------------------------------------------------------------------------------------------
@@ -350,17 +345,10 @@ def _send_sigint_during_call(request: InterceptedCall, pid: int) -> None:
             os.sched_yield()
 
 
-def _run_interpreter_shutdown(runner: asyncio.Runner | None) -> list[str]:
+def _run_interpreter_shutdown(runner: asyncio.Runner | None) -> None:
     """Do what Python does when a program exits: close the event loop, shut executors down and join non-daemon threads.
-    `runner` is the asyncio runner of the program under test, if it has one. Return remarks for the test's summary on
-    what could not be tested: there is one if Python did not wait for a thread."""
+    `runner` is the asyncio runner of the program under test, if it has one."""
     if runner:
         runner.close()
     internals: Any = threading
     internals._shutdown()
-    left = [
-        thread for thread in threading.enumerate() if not thread.daemon and thread is not threading.current_thread()
-    ]
-    while any(thread.ident in sys._current_frames() for thread in left):
-        select.poll().poll(5)
-    return [GAP_THREAD_NOT_JOINED] if left else []

@@ -57,7 +57,6 @@ def block_conflicting_tools() -> Iterator[None]:
         afterwards = undo.enter_context(ExitStack())
         for name, target in (
             ("patch", _refuse_time_travel),
-            ("patch_if_needed", _refuse_time_travel),  # up to 2.16
             ("unpatch", lambda: afterwards.callback(_TIME_MACHINE_FUNCTIONS["unpatch"])),
         ):
             if name in _TIME_MACHINE_FUNCTIONS:

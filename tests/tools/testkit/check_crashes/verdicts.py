@@ -4,7 +4,6 @@ import codecs
 import ctypes
 import json
 import os
-import subprocess
 import tempfile
 from contextlib import chdir
 
@@ -47,8 +46,6 @@ def main():
         tempfile.tempdir = None
     with tempfile.TemporaryDirectory() as tempfile.tempdir:
         print(json.dumps([os.getuid(), {name: verdict(name) for name in CASES}]))
-        # Python 3.11.7 cannot clean up a read-only folder that has a dangling link.
-        subprocess.run(["chmod", "-R", "u+w", tempfile.tempdir], check=True)
 
 
 if __name__ == "__main__":

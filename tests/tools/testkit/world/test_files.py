@@ -304,14 +304,13 @@ COPIES: dict[str, Callable[[], object]] = {
     "sendfile": lambda: with_descriptors(lambda one, two: os.sendfile(two, one, None, 4)),
     "sendfile at": lambda: with_descriptors(lambda one, two: os.sendfile(two, one, os.fstat(two).st_size, 4)),
     "clone": lambda: with_descriptors(clone),
+    "Path.copy": lambda: Path("one").copy("two"),
+    "Path.move": lambda: Path("one").copy("new").move("two"),
 }
 if hasattr(os, "copy_file_range"):
     COPIES["range"] = lambda: with_descriptors(
         lambda one, two: os.copy_file_range(one, two, 4, offset_dst=os.fstat(two).st_size)
     )
-if hasattr(Path, "copy"):  # since Python 3.14, which tries all of the above
-    COPIES["Path.copy"] = lambda: Path("one").copy("two")
-    COPIES["Path.move"] = lambda: Path("one").copy("new").move("two")
 
 
 @pytest.mark.mostly_slow

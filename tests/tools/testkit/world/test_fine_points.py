@@ -77,8 +77,6 @@ def test_the_points_inside_encrypted_data_are_the_same_in_each_run() -> None:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
     )
-    # Python 3.11.2 sets this option, with which a killed server looks like a clean end of the stream.
-    client.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", ssl.Options(0))
     authority.configure_trust(client)
     authority.issue_cert("server").configure_cert(server)
 

@@ -126,10 +126,7 @@ def max_threads_and_initializer(executor: Any) -> tuple[int, Callable[[], object
     """
     if executor._shutdown:
         raise RuntimeError("cannot schedule new futures after shutdown")
-    if hasattr(executor, "_create_worker_context"):  # since Python 3.14
-        return executor._max_workers, executor._create_worker_context().initialize
-    initializer, args = executor._initializer, executor._initargs
-    return executor._max_workers, lambda: initializer and initializer(*args)
+    return executor._max_workers, executor._create_worker_context().initialize
 
 
 def check_internals() -> None:

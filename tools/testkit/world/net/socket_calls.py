@@ -119,8 +119,7 @@ def _patch_fd_call(real: Callable[..., Any], name: str) -> OnHostReplacement:
 _patch_fd_call(os.read, "recv")
 write_to_socket = _patch_fd_call(os.write, "send")
 _patch_fd_call(os.close, "close")
-if (_readinto := getattr(os, "readinto", None)) is not None:  # since Python 3.14
-    _patch_fd_call(_readinto, "recv_into")
+_patch_fd_call(os.readinto, "recv_into")
 
 
 class SocketFactory(trio.abc.SocketFactory):
