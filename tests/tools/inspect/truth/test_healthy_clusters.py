@@ -120,6 +120,17 @@ def test_a_restored_cluster_and_one_that_was_imported_from_it(used_disks: UsedCl
 
 
 @pytest.mark.process
+def test_a_cluster_whose_controller_is_a_kvsrv(tmp_path: Path) -> None:
+    folder = tmp_path / "cluster"
+    try:
+        succeed("up", "--detach", "--dir", folder, "--store", "kvsrv", *SMALL)
+        succeed("put", "only", "value", "--dir", folder)
+    finally:
+        call("down", "--dir", folder)
+    assert_is_vouched_for(folder, "only")
+
+
+@pytest.mark.process
 def test_a_cluster_of_the_test_kit_in_which_one_group_is_idle(shardkv_cluster) -> None:
     with shardkv_cluster(ctrl_peers=1, groups=2, replicas=1, shards=2) as cluster:
         with shardkv.connect_sync(cluster.controllers) as kv:
