@@ -1,9 +1,12 @@
 """Peers of one group that were exported at different moments elect no leader that is from before one of the exports."""
 
+from contextlib import ExitStack
+
 import pytest
 
 from shardkv.raftlog.codec import dumps, pack_membership
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
+from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.inspect.copies.export import export_peer, move_peer, restore_peer
 from shardkv.tools.inspect.disk.read_facts import read_facts
@@ -48,6 +51,20 @@ def test_a_peer_that_waits_already_must_reach_a_later_export_too(tmp_path):
 def test_older_exports_cannot_use_a_term_again(tmp_path):
     peers = [PeerBuilder(peer, commands(2, 3 + peer, 2), commit=3) for peer in range(2)]
     assert import_all(tmp_path, [*peers, PeerBuilder(2, [*commands(2, 4, 2), noop(5, 3, 2)], commit=3)]) == {0: (3, 5)}
+
+
+@pytest.mark.parametrize(("running", "waits"), [([2], 1), ([1], 0), ([1, 2], 0)], ids=str)
+def test_an_old_export_cannot_help_to_outvote_a_peer_of_a_running_group(tmp_path, running, waits):
+    """Peer 1 lags, so an entry was committed by peers 0 and 2, after peer 0 was exported."""
+    old, *others = (PeerBuilder(peer, commands(2, end, 2), commit=end) for peer, end in enumerate((4, 3, 5)))
+    export_peer(old.write(tmp_path / "old"), tmp_path / "export")
+    for peer in others:
+        peer.write(tmp_path / "new")
+    with ExitStack() as stack:
+        for peer in running:
+            stack.callback(end_ownership, take_ownership(tmp_path / f"new/server-1-{peer}/log"))
+        move_peer(tmp_path / "export", tmp_path / "new/server-1-0")
+    assert waiting(tmp_path, 1) == {waits: (2, 5)}
 
 
 def test_the_disks_of_a_killed_group_all_vote(tmp_path):

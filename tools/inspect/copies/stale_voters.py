@@ -19,20 +19,30 @@ from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.disk.peer_directory import open_log
 from shardkv.tools.inspect.disk.read_facts import log_shape
+from shardkv.tools.inspect.messages.commit_proof import LogShape
+
+
+def _logs_of_group(made: Path) -> dict[Path, LogShape]:
+    """Return the logs of the new peer in `made`, and of the other peers of its group beside it."""
+    with open_log(made) as peer:
+        logs, new = {made: log_shape(peer)}, peer.stamp
+    for path in made.parent.glob(f"server-{new.gid}-*"):
+        with suppress(StoreError, CodecError), open_log(path) as peer:  # what cannot be read does not vote
+            is_member = peer.stamp.cluster == new.cluster and path.name == peer_name(new.gid, peer.stamp.peer)
+            if is_member and peer.stamp.peer != new.peer:
+                logs[path] = log_shape(peer)
+    return logs
 
 
 def suspend_stale_voters(made: Path) -> bool:
-    """Make the new peer in `made` safe to start with the stopped peers of its group beside it. Return False, and change
-    nothing, if they might then elect no leader at all. Raises `StoreError` and `CodecError`."""
-    with open_log(made) as peer:
-        logs, new = {made: log_shape(peer)}, peer.stamp
-    for path in made.parent.glob("server-*"):
-        with suppress(StoreError, CodecError), open_log(path) as peer:  # what cannot be read does not vote
-            is_member = peer.stamp.cluster == new.cluster and path.name == peer_name(new.gid, peer.stamp.peer)
-            if is_member and peer.stamp.peer != new.peer and not peer.running:
-                logs[path] = log_shape(peer)
+    """Make the new peer in `made` safe to start with the peers of its group beside it. Return False, and change
+    nothing, if they might then elect no leader at all, or if a running peer would have to wait. Raises `StoreError` and
+    `CodecError`."""
+    logs = _logs_of_group(made)
     committed = [at for log in logs.values() if (at := log.position(log.commit))]
     last_term = max(log.last.term for log in logs.values())
+    if any(log.running for log in logs.values()):  # one may lack those entries only because it was read first
+        logs = _logs_of_group(made)
     newest_first = sorted(logs.values(), key=lambda log: log.last, reverse=True)
     suspended = [log for log in newest_first if not log.counts]
     candidates = [log for log in newest_first if log.counts and (log.peer, log.incarnation) in log.voters]
@@ -44,12 +54,13 @@ def suspend_stale_voters(made: Path) -> bool:
         # A candidate that lacks nothing does harm only in a term up to `last_term`, in which later peers do not vote.
         votes = [log for log in votes if log.last <= candidate.last and (lacks or log.term < last_term)]
         # Leave it one vote short of a majority. The newest candidate must then be able to win with those that are left.
-        surplus = votes[len(candidate.voters) // 2 :]
-        if surplus and (candidates[0] in votes or candidates[0].voters != candidate.voters):
+        # Running peers keep their votes first, because only they themselves can write to their disks.
+        surplus = sorted(votes, key=lambda log: not log.running)[len(candidate.voters) // 2 :]
+        if surplus and (surplus[0].running or candidates[0] in votes or candidates[0].voters != candidate.voters):
             return False
         suspended += surplus
     for directory, log in logs.items():
-        if candidates and log in suspended:
+        if candidates and log in suspended and not log.running:
             with closing(LmdbEngine.open(directory / "log", LOG_TABLES, None)) as engine, engine.write() as txn:
                 hard = read_hard_state(txn)
                 # A peer that was recovering already must now get further, unless it waits to be told how far.
