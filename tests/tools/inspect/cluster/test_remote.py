@@ -97,6 +97,18 @@ async def test_one_reader_answers_all_questions_and_ends_with_its_peer(tmp_path:
             await trio.lowlevel.wait_readable(ended)
 
 
+@pytest.mark.slow
+async def test_a_majority_of_each_group_settles_the_configurations(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=3)) as cluster:
+        codes = []
+        for peer in range(3):
+            await cluster.kill(f"server-1-{peer}")
+            result = await run("config-history", "--connect", cluster.address("server-0-0"))
+            assert "configuration 1:" in result.stdout and "does not answer" in result.stderr
+            codes.append(result.exit_code)
+        assert codes == [0, 3, 3]
+
+
 async def refusals(address: str, directory: str, tmp_path: Path) -> None:
     """What a peer does not do for callers, and what has no peer behind it."""
     export = await run("replay", address, "--to-index", "applied", "--export", str(tmp_path / "file"))
