@@ -27,6 +27,7 @@ from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.cluster import peer_traces
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.configs import Configuration
+from shardkv.tools.inspect.messages.journal import JournalLine
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.report.shiviz import HostEvent, order_with_vector_clocks
 from shardkv.tools.inspect.report.timeline_page import build_timeline_page
@@ -301,7 +302,7 @@ def test_the_page_of_a_large_log_is_small() -> None:
     head |= {"base": [0, 0], "last": [99, 1_000_000], "applied": [99, 1_000_000], "commit": 1_000_000, "directory": "d"}
     runs = [{"first": n * 10 + 1, "last": n * 10 + 10, "term": n + 1, "from_ms": 1, "to_ms": 2} for n in range(100_000)]
     journal = [
-        {"type": "journal", "time_ms": NOON_MS + n, "boot": 1, "name": name, "term": n, "peer": 0}
+        JournalLine(NOON_MS + n, boot=1, name=name, term=n, peer=0)
         for n, name in enumerate(["candidate", "leader", "vote", "follow"] * 1024)
     ]
     traces = [PeerTrace(PeerSummary.from_row(head | {"name": f"server-1-{n}"}), journal, runs) for n in range(3)]
