@@ -7,12 +7,13 @@ SHARDKV := .venv/bin/shardkv
 
 # Debian packages that only the tests marked `system` use.
 SYSTEM_PACKAGES := btrfs-progs chromium etcd-client etcd-server fuse3 gcc golang-etcd-server-dev golang-go iproute2 jq mount \
-	openssl patch prometheus python3-dev python3-venv redis-server redis-tools strace systemd systemd-journal-remote \
-	uwsgi-plugin-python3 wrk xfsprogs
+	openssl patch prometheus redis-server redis-tools strace systemd systemd-journal-remote wrk xfsprogs
 
 # Python packages that only some tests use.
 OTHER_TOOLS := debugpy pyfakefs time-machine
-SERVICES := gunicorn uvloop gevent
+# pyuwsgi is uWSGI as a module. Debian's uWSGI embeds Debian's Python, and building one needs a libpython, which not every
+# Python has.
+SERVICES := gunicorn pyuwsgi uvloop gevent
 
 PINS := .ci/constraints.txt
 BASE_PYTHON = "$$($(PY) -ISc 'import os, sys; print(os.path.realpath(sys.executable))')"

@@ -42,10 +42,7 @@ import atexit, sys
 @atexit.register
 def save():
     import shardkv
-    try:
-        print(getattr(shardkv, sys.argv[1])(sys.argv[2]).put("saved", b""))
-    except RuntimeError as error:
-        print(error)
+    print(getattr(shardkv, sys.argv[1])(sys.argv[2]).put("saved", b""))
 """
 
 MADE_BEFORE_A_FORK = """

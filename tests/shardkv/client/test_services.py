@@ -1,4 +1,4 @@
-"""The client under gunicorn, uWSGI, uvloop and gevent, before type checkers, and in other versions of Python.
+"""The client under gunicorn, uWSGI, uvloop and gevent, before type checkers, and in a Python without the GIL.
 `make test-tools` puts the packages into a folder of their own."""
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import pytest
 
 import shardkv
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.support.client_programs import FIRST_CALL_AT_EXIT, PROGRAMS, program_output
+from tests.support.client_programs import PROGRAMS, program_output
 from tests.support.inner_pytest import use_installed_tools
 from tests.support.pages import ROOT
 
@@ -77,10 +77,11 @@ def test_gunicorn_with_threads_and_preload(cluster: Cluster, tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("is_embedded", [True, False])
-def test_the_counter_of_the_guide_under_uwsgi(cluster: Cluster, tmp_path: Path, is_embedded: bool) -> None:
+def test_the_counter_of_the_guide_under_uwsgi(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_embedded: bool
+) -> None:
     """uWSGI forks without Python's hooks. A worker that hangs at its exit gets "NO MERCY"."""
-    if shutil.which("uwsgi_python3") is None:
-        pytest.skip("uWSGI is not installed: `make test-tools` does that")
+    use_installed_tools("services", monkeypatch)
     counter = (ROOT / "docs/guide/embedded.md").read_text().partition("`counter.py`:")[2].split("```")[1]
     opening = 'open_sync("visits", shared=True'
     assert opening in counter
@@ -90,7 +91,7 @@ def test_the_counter_of_the_guide_under_uwsgi(cluster: Cluster, tmp_path: Path, 
         options = (
             f"--master --processes 2 --threads 2 --need-app --module counter:app --http-socket fd://{port.fileno()}"
         )
-        command = ["uwsgi_python3", "--virtualenv", sys.prefix, "--die-on-term", *options.split()]
+        command = [sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", "--die-on-term", *options.split()]
         server = subprocess.Popen(
             command, cwd=tmp_path, pass_fds=[port.fileno()], stderr=subprocess.PIPE, text=True, start_new_session=True
         )
@@ -189,9 +190,8 @@ def test_a_type_checker_finds_a_mistyped_name(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["python3.12", "python3.13", "python3.14", "python3.14t", "python3.15"])
-def test_another_python(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    python = shutil.which(name)
+def test_a_python_without_the_gil(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    python = shutil.which(name := f"python{sys.version_info.major}.{sys.version_info.minor}t")
     # pyenv puts a stub on the PATH for each version that it has, and the stub fails unless that version is active.
     if python is None or subprocess.run([python, "--version"], capture_output=True, check=False).returncode:
         pytest.skip(f"no working {name} is on the PATH")
@@ -204,12 +204,10 @@ def test_another_python(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         place = tmp_path / "a" if opener == "open_sync" else cluster.address
         try:
             for program, expected in PROGRAMS:
-                found = program_output(program, opener, place, python=python)
-                is_refused = name == "python3.12" and program == FIRST_CALL_AT_EXIT and "interpreter shutdown" in found
-                assert found == expected or is_refused
+                assert program_output(program, opener, place, python=python) == expected
             program = f"from asyncio import run{TASKS_AND_THREADS}"
-            if name.endswith("t"):  # lmdb is not safe without the GIL, and turns it on; a client of a cluster must not
-                program += f"assert sys._is_gil_enabled() == {opener == 'open_sync'}"
+            # lmdb is not safe without the GIL, and turns it on. A client of a cluster must not.
+            program += f"assert sys._is_gil_enabled() == {opener == 'open_sync'}"
             assert program_output(program, opener, place, python=python) == COUNTED
         finally:
             cluster.end()
