@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess  # noqa: F401
 import sys
+import sysconfig
 import time
 
 import trio  # noqa: F401
@@ -38,6 +39,7 @@ def become(system):
 
     import click  # noqa: F401
 
+    sysconfig.get_config_vars()  # the name of their module has the platform in it
     for missing in (NOT_ON_EACH_UNIX, *([NOT_ON_WINDOWS] if system == "win32" else [])):
         for module, names in missing.items():
             for name in names.split():

@@ -149,7 +149,7 @@ def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
         assert hangs.read(1) + hangs.read(1) == b"\n\n"
         ci.send_signal(signal.SIGTERM)
         ci.communicate()
-    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 9)
+    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 8)
 
 
 @pytest.mark.medium

@@ -7,13 +7,13 @@ from dataclasses import replace
 from itertools import zip_longest
 
 from shardkv.ctrler.refusals import parse_cancel_cause
-from shardkv.ctrler.repairs import REBUILD_KIND
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
 from shardkv.tools.inspect.messages.commit_proof import CommitStatus
 from shardkv.tools.inspect.messages.configs import Configuration, TimedMove, configuration_from_record
 from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MoveStepEvent, RepairsRecorded, from_json
 from shardkv.tools.inspect.text.formatting import escape_unprintable
+lazy from shardkv.ctrler.repairs import REBUILD_KIND  # which loads Trio
 
 CANCEL_REASON_TEXTS = {
     "yes": "by an operator",

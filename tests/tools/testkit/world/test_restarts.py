@@ -59,7 +59,7 @@ def in_lmdb(db):
         lambda db: db.set_trace_callback(log),
         lambda db: db.set_progress_handler(log, 5),
         lambda db: db.set_authorizer(lambda *args: log() or sqlite3.SQLITE_OK),
-        lambda db: db.create_function("f", 1, func=log) or list(db.execute("SELECT f(a) FROM t")),
+        lambda db: db.create_function("f", 1, log, deterministic=False) or list(db.execute("SELECT f(a) FROM t")),
         lambda db: (
             db.create_collation("c", lambda *args: log() or 0) or db.execute("SELECT a FROM t ORDER BY a COLLATE c")
         ),
