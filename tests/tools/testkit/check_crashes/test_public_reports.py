@@ -1,6 +1,6 @@
 """The public bugs in docs/reference/check-crashes.md are found in the affected releases, and the fixed releases pass.
 
-The packages come from the registry, and are pinned for Python 3.11.
+The packages come from the registry, and are pinned for Python 3.15. `orjson` has no wheel for it, and needs Rust.
 """
 
 import os
@@ -48,11 +48,11 @@ def expect(name, which, tmp_path, **environment):
 @pytest.mark.long
 @pytest.mark.system
 @NEEDS_STRACE
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the packages are pinned for Python 3.11")
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: "-".join(release[:2]))
 def test_an_affected_release_fails_and_a_fixed_one_passes(release, tmp_path):
     name, which, *packages = release
     options = ("--disable-pip-version-check", "--no-input", "--quiet", "--no-deps", "--no-compile")
+    options += ("--ignore-requires-python",)  # DictDataBase names an upper bound, but works beyond it
     target = tmp_path / "site-packages"
     subprocess.run([*pip(), "install", *options, "--target", target, *packages], check=True, capture_output=True)
     expect(name, which, tmp_path, PYTHONPATH=str(target))

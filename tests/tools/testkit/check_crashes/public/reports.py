@@ -1,6 +1,7 @@
 """One test for each report, with the kind of fault that the report names. Each imports its package from
 `PYTHONPATH`."""
 
+import asyncio
 import io
 import json
 import logging
@@ -118,15 +119,19 @@ def test_black(tmp_path):
 
 
 def test_mitmproxy(tmp_path):
-    names = ("exceptions", "io", "addons.save", "test.taddons", "test.tflow")
-    exceptions, flows, save, taddons, tflow = (import_module(f"mitmproxy.{name}") for name in names)
+    names = ("exceptions", "io", "addons.save", "test.taddons", "test.tflow", "test.tutils")
+    exceptions, flows, save, taddons, tflow, tutils = (import_module(f"mitmproxy.{name}") for name in names)
 
     def capture(acknowledge):
+        asyncio.set_event_loop(asyncio.new_event_loop())  # this release expects Python to make one
         with taddons.context(addon := save.Save()) as context:
             context.configure(addon, save_stream_file="flows")
             for _ in range(3):
-                flow = tflow.tflow(resp=True)
-                flow.response.content = b"x" * 9000
+                # The default is an int, which this release no longer recognises as an `Optional[float]`.
+                request, response = tutils.treq(timestamp_end=None), tutils.tresp(timestamp_end=None)
+                flow = tflow.tflow(req=request, resp=response)
+                # If the rest of a short write fitted into the file's buffer, Python would write it later.
+                flow.response.content = b"x" * 3 * io.DEFAULT_BUFFER_SIZE
                 try:
                     addon.response(flow)
                 except OSError:  # mitmproxy logs this, and goes on
