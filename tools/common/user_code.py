@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
 import linecache
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from annotationlib import Format
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from textwrap import dedent
 from types import CodeType, FrameType
@@ -32,6 +34,12 @@ def is_stdlib_or_tool(module: str, file: str) -> bool:
     return module.partition(".")[0] in TEST_TOOL_PACKAGES or (
         file.startswith(STDLIB_PATH_PREFIXES) and not is_in_installed_package(file)
     )
+
+
+def parameters_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> Mapping[str, inspect.Parameter]:
+    """Return the parameters of one of the user's functions. Their annotations are not evaluated, because they may name
+    what only a type checker imports."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING).parameters
 
 
 def is_user_code(module_globals: dict[str, Any], file: str) -> bool:

@@ -4,7 +4,6 @@ tests."""
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import random
 import stat
@@ -17,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
+from shardkv.tools.common.user_code import parameters_of
 from shardkv.tools.testkit.check_crashes.folder import Tree, read_atimes_and_mtimes, read_tree, write_tree
 from shardkv.tools.testkit.check_crashes.forks import CAUSE_PROCESS_DIED, CAUSE_TIMEOUT, ForkRunner
 from shardkv.tools.testkit.check_crashes.functions import (
@@ -215,7 +215,7 @@ class CrashTest:
         """Run the user's action once without a fault, record its file calls, and run the user's check on the result.
         Also list the points at which faults of these `kinds` could be injected."""
         __tracebackhide__ = True
-        if self._arguments == 2 and list(inspect.signature(self.check).parameters)[1:2] == ["returned"]:
+        if self._arguments == 2 and list(parameters_of(self.check))[1:2] == ["returned"]:
             raise TypeError(f"check_crashes: the check's arguments are in the wrong order. {ACKNOWLEDGE_USAGE_HINT}")
         run = self._record(ACTION_LABEL, StateAfterFault(self.before, AcknowledgedProgress(), []), kinds)
         if not run.end.has_changed:

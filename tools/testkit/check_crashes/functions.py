@@ -18,6 +18,7 @@ import sniffio
 import trio
 
 from shardkv.tools.common.scheduler import require_trio_private_names
+from shardkv.tools.common.user_code import parameters_of
 from shardkv.tools.testkit.check_crashes.side_effects import explain_harness_caused_error
 from shardkv.tools.testkit.world.base.current import NotSimulated
 from shardkv.tools.testkit.world.in_process_check import as_clean_exit, is_check_failure
@@ -55,7 +56,7 @@ def has_required_positional_at(function: UserFunction, position: int, name: str)
     """
     for wrapped in (False, True):
         with suppress(ValueError, IndexError):
-            one = list(inspect.signature(function, follow_wrapped=wrapped).parameters.values())[position]
+            one = list(parameters_of(function, follow_wrapped=wrapped).values())[position]
             if one.kind <= one.POSITIONAL_OR_KEYWORD and one.default is one.empty and (not wrapped or one.name == name):
                 return True
     return False
