@@ -13,7 +13,7 @@ from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from shardkv.tools.common.user_code import is_stdlib_or_tool, is_user_code
-from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher, _names_in_code
+from shardkv.tools.testkit.world.base.module_state import ModuleStateWatcher, _names_in_code, resolve_lazy_imports
 from shardkv.tools.testkit.world.files.cache_detection import could_cache_file_contents
 
 
@@ -92,6 +92,7 @@ class InheritedState(ModuleStateWatcher):
         is_direct = self._check_globals is None or (space is self._check_globals and bool(code.co_freevars))
         self._check_globals = self._check_globals or space
         names, cells = _names_in_code(code), zip(code.co_freevars, function.__closure__ or (), strict=True)
+        resolve_lazy_imports(space, names.variables)
         defaults = dict(
             zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
         )
@@ -106,8 +107,16 @@ class InheritedState(ModuleStateWatcher):
         yield from found
         for one in found:
             for owner in self._attribute_owners(one.read()):
+                resolve_lazy_imports(vars(owner), names.others)
                 for name in sorted(names.others & vars(owner).keys()):
-                    yield one._replace(name=f"{one.name}.{name}", read=partial(vars(owner).get, name))
+                    attribute = one._replace(name=f"{one.name}.{name}", read=partial(vars(owner).get, name))
+                    yield attribute
+                    # As in `package.module.variable`. Only downwards, because modules can import each other.
+                    if (
+                        type(inner := attribute.read()) is type(owner) is ModuleType
+                        and inner.__name__ == f"{owner.__name__}.{name}"
+                    ):
+                        found.append(attribute)
 
     def _attribute_owners(self, thing: Any) -> list[Any]:
         """Return the user's modules, functions and classes in which an attribute of `thing` would be looked up."""

@@ -12,6 +12,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import tempfile
 import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing
@@ -26,6 +27,7 @@ from hypothesis.errors import UnsatisfiedAssumption
 
 from shardkv.testing import NotSimulated
 from shardkv.tools.testkit.check_crashes import folder as folders
+from tests.support.lazy_modules import LAZY_IMPORTS, lazy_program
 from tests.tools.testkit.check_crashes.corpus import NEW, OLD, put, save_and_load_case, sync
 
 pytestmark = pytest.mark.system
@@ -448,6 +450,42 @@ def test_the_fork_server_of_multiprocessing_is_no_child_to_wait_for(sweep, monke
         Path("f").touch()
 
     assert "child processes" not in sweep(None, action, lambda: Path("f").open("a").close(), runs=1)
+
+
+POOLS = """
+import os, pathlib, tempfile
+from concurrent.futures import ProcessPoolExecutor
+from shardkv.testing import check_crashes
+
+def save():
+    with ProcessPoolExecutor(1) as pool:
+        pool.submit(os.mkdir, os.path.abspath("new")).result()
+
+def check():
+    with ProcessPoolExecutor(1) as pool:
+        assert pool.submit(os.listdir, os.getcwd()).result() in ([], ["new"])
+
+for _ in range(2):
+    print(check_crashes(save, check=check, folder=pathlib.Path(tempfile.mkdtemp(dir=".")).resolve()))
+    ProcessPoolExecutor(1).submit(int).result()
+"""
+
+
+@pytest.mark.usefixtures("sweep")
+def test_a_process_pool_works_although_the_test_has_used_one_and_leaves_no_files(tmp_path):
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:  # the path of a Unix socket must be short
+        said = subprocess.check_output([sys.executable, "-c", POOLS], cwd=tmp_path, env=os.environ | {"TMPDIR": short})
+        assert said.count(b"all 4 disk states") == 2 and os.listdir(short) == []
+
+
+@pytest.mark.parametrize("statement", LAZY_IMPORTS)
+def test_a_variable_behind_a_lazy_import_is_refused_too(sweep, tmp_path, statement):
+    async def action():
+        await program.order()
+        Path("f").touch()
+
+    with lazy_program(tmp_path, statement) as program, refused("ORDERS"):
+        sweep(None, action, program.look)
 
 
 def test_swapped_arguments_of_the_check_are_an_error(sweep):

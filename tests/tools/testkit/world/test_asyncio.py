@@ -15,7 +15,7 @@ import sqlite3
 import sys
 import time
 import weakref
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import InterpreterPoolExecutor, ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 
@@ -576,6 +576,8 @@ async def in_a_process_pool():
         (lambda: asyncio.create_subprocess_shell("true"), "a subprocess"),
         (lambda: asyncio.to_thread(wait_for_sqlite), "a thread that waits for a lock of SQLite"),
         (in_a_process_pool, "a ProcessPoolExecutor"),
+        (lambda: asyncio.get_running_loop().run_in_executor(InterpreterPoolExecutor(1), int), "another interpreter"),
+        (lambda: multiprocessing.Process(target=int).start(), "a real process"),
         (lambda: asyncio.start_unix_server(print, "socket"), "a Unix socket"),
         (lambda: virtual_sleep(1), "time.sleep.* use asyncio.sleep"),
         (lambda: anyio.to_thread.run_sync(anyio.from_thread.run_sync, int), "a thread that waits for the event loop"),

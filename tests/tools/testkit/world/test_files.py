@@ -8,6 +8,7 @@ import io
 import logging
 import mmap
 import os
+import pathlib._os
 import shutil
 import tempfile
 import time
@@ -311,6 +312,16 @@ if hasattr(os, "copy_file_range"):
     COPIES["range"] = lambda: with_descriptors(
         lambda one, two: os.copy_file_range(one, two, 4, offset_dst=os.fstat(two).st_size)
     )
+
+
+def test_path_copy_does_not_take_the_way_of_macos_through_c(monkeypatch) -> None:
+    def copy() -> None:
+        Path("one").write_bytes(b"0123456789")
+        Path("one").copy("two")
+        os.sync()
+
+    monkeypatch.setattr(pathlib._os, "_fcopyfile", lambda source, target: pytest.fail("it would copy unseen"))
+    assert files_after_crash(copy)[0]["two"] == b"0123456789"
 
 
 @pytest.mark.mostly_slow

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import _thread
 import copy
 import gc
+import multiprocessing
 import os
 import queue
 import select
@@ -13,9 +15,13 @@ import subprocess
 import sys
 import threading
 import time
+import uuid
+from concurrent import interpreters
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from functools import partial
+from types import ModuleType
 
 import pytest
 import trio
@@ -96,6 +102,46 @@ def test_chance_that_was_kept_from_before_comes_from_the_seed():
         return draw(16)
 
     assert World(1).run(main) == World(1).run(main) != World(2).run(main)
+
+
+@pytest.mark.parametrize("new_id", [uuid.uuid1, uuid.uuid6, uuid.uuid7])
+def test_only_the_ids_of_one_process_stay_in_order_when_the_clock_is_behind(new_id):
+    async def main():
+        one, other = world.host("one"), world.host("other")
+        one.set_clock(ahead_s=100)
+        ahead = await one.run(new_id)
+        assert (await other.run(new_id)).time < ahead.time
+        one.set_clock(ahead_s=0)
+        assert (await one.run(new_id)).time > ahead.time
+        one.restart()
+        assert (await one.run(new_id)).time < ahead.time
+
+    (world := World()).run(main)
+
+
+@pytest.mark.parametrize("new_id", [uuid.uuid6, uuid.uuid7])
+def test_ids_stay_in_order_over_restarts_that_take_no_time(new_id):
+    async def main():
+        host, ids = world.host("one"), []
+        for _ in range(10):
+            ids += [await host.run(new_id), await host.run(new_id)]
+            host.restart()
+        return ids
+
+    ids = (world := World()).run(main)
+    assert ids == sorted(set(ids))
+
+
+def test_a_lazy_import_that_is_resolved_between_two_worlds_is_simulated(monkeypatch):
+    async def main():
+        return module.getnode()
+
+    monkeypatch.setitem(sys.modules, "lazy_user", module := ModuleType("lazy_user"))
+    exec("lazy from loaded_later import getnode", vars(module))  # from a loaded module, Python takes it at once
+    monkeypatch.setitem(sys.modules, "loaded_later", uuid)
+    World().run(trio.sleep, 0)
+    assert module.getnode is uuid.getnode
+    assert World().run(main) == 0x0200_0000_0000
 
 
 def test_names_are_those_of_the_world_for_a_function_that_was_kept_from_before():
@@ -212,6 +258,9 @@ def send_to(address, flags=0):
         *WAITS,
         wait_for_a_socket,
         lambda: trio.lowlevel.start_thread_soon(int, print),
+        lambda: _thread.start_joinable_thread(int).join(),
+        lambda: multiprocessing.get_context("spawn").Process(target=int).start(),
+        lambda: interpreters.create().close(),
         lambda: signal.alarm(100),
         lambda: signal.setitimer(signal.ITIMER_REAL, 100),
         partial(send_to, "<broadcast>"),
@@ -224,6 +273,15 @@ def test_what_would_go_wrong_silently_is_refused(act):
         act()
 
     with pytest.raises(NotSimulated):
+        World().run(main)
+
+
+@pytest.mark.parametrize(("method", "work"), [("call", time.time), ("exec", "import time; time.time()")])
+def test_an_interpreter_from_before_the_world_is_refused_too(method, work):
+    async def main():
+        getattr(other, method)(work)
+
+    with closing(interpreters.create()) as other, pytest.raises(NotSimulated, match="another interpreter"):
         World().run(main)
 
 

@@ -21,6 +21,7 @@ import trio
 
 from shardkv.testing import NotSimulated, check_crashes
 from tests.support.hosts import fault_descriptions, files_after_crash, files_after_restart, run_world, sync_folder
+from tests.support.lazy_modules import LAZY_IMPORTS, lazy_program
 
 
 def log(*args):
@@ -182,6 +183,7 @@ def new_counter():
 
 
 COUNTER, LOCAL = new_counter(), threading.local()
+FROZEN = frozendict(orders=[])
 
 
 @pytest.mark.parametrize(
@@ -338,3 +340,29 @@ def test_bytecode_of_a_late_import_is_no_write_of_the_program(tmp_path, monkeypa
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     files_after_restart(program)
     assert list((tmp_path / "cache").rglob("late.*.pyc"))
+
+
+@pytest.mark.parametrize("statement", LAZY_IMPORTS)
+def test_state_behind_a_lazy_import_is_named(statement, tmp_path) -> None:
+    with lazy_program(tmp_path, statement) as program, pytest.raises(NotSimulated, match="ORDERS is still there"):
+        files_after_restart(program.order)
+
+
+@pytest.mark.parametrize("statement", LAZY_IMPORTS)
+def test_a_lazy_import_is_no_change_of_state(statement, tmp_path) -> None:
+    with lazy_program(tmp_path, statement) as program:
+        assert files_after_restart(program.look) == {}
+
+
+def test_a_lazy_import_that_only_an_annotation_names_stays_lazy(tmp_path) -> None:
+    with lazy_program(tmp_path, "lazy from lazy_shop import state") as program:
+        files_after_restart(program.annotate)
+        assert "lazy_shop" not in sys.modules
+
+
+def test_a_list_in_a_frozendict_is_state() -> None:
+    async def program():
+        FROZEN["orders"].append(1)
+
+    with pytest.raises(NotSimulated, match="FROZEN is still there"):
+        files_after_restart(program)

@@ -10,6 +10,7 @@ clock_drift        clocks of hosts that run too fast or too slow
 latency            how long syncs and threads take
 patches            how functions are replaced in a world; those for randomness, threads and processes
 time_calls         the stand-ins for clocks
+uuids              the stand-ins for the UUIDs that contain the time
 cpython_patching   how a function of C code is changed in place
 import_hooks       how a library is changed without importing it
 network_errors     which exceptions come from a broken connection

@@ -1,4 +1,4 @@
-"""Patching of third-party libraries during a world without importing them, since most programs never use them or import
+"""Patching of libraries during a world without importing them, since most programs never use them or import
 them late."""
 
 from __future__ import annotations
@@ -10,12 +10,29 @@ from importlib.machinery import ModuleSpec
 from types import SimpleNamespace
 from typing import Any
 
-from shardkv.tools.testkit.world.base.patches import setattr_with_undo
+from shardkv.tools.testkit.world.base.patches import NO_PROCESSES_HINT, refusing_stub, setattr_with_undo
 
 AttributePatch = tuple[Any, str, Any]
 """One patch: a class or module, the name of an attribute, and the value that replaces it."""
 ModulePatches = dict[str, Callable[[Any], Iterable[AttributePatch]]]
 """For each module name, a function that takes the imported module and returns the patches to apply."""
+
+
+def _multiprocessing_patches(module: Any) -> Iterator[AttributePatch]:
+    # Only the start method "fork" calls a function that is refused anyway.
+    yield module.BaseProcess, "start", refusing_stub(module.BaseProcess.start, "a real process", NO_PROCESSES_HINT)
+
+
+def _interpreter_patches(module: Any) -> Iterator[AttributePatch]:
+    instead = "it has the real clock, disk and network; call the function directly, or use a ThreadPoolExecutor"
+    for owner, name in ((module, "create"), (module.Interpreter, "exec"), (module.Interpreter, "call")):
+        yield owner, name, refusing_stub(getattr(owner, name), "another interpreter", instead)
+
+
+STDLIB_PATCHES: ModulePatches = {
+    "multiprocessing.process": _multiprocessing_patches,
+    "concurrent.interpreters": _interpreter_patches,
+}
 
 
 class _PatchingFinder:

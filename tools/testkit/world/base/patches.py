@@ -14,6 +14,7 @@ import contextvars
 import functools
 import operator
 import os
+import pathlib._os  # type: ignore[import-not-found]
 import random
 import shutil
 import subprocess
@@ -23,7 +24,7 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from types import BuiltinFunctionType, ModuleType
+from types import BuiltinFunctionType, LazyImportType, ModuleType
 from typing import Any
 
 import sniffio
@@ -201,15 +202,9 @@ _NO_THREADS_HINT = (
 )
 NO_PROCESSES_HINT = "run the other program as a host of its own, or start it before the world"
 _function_to_refuse: Any
-for _function_to_refuse in (
-    _thread.start_new_thread,
-    os.fork,
-    os.forkpty,
-    os.posix_spawn,
-    os.posix_spawnp,
-    os.system,
-):
-    _refusal_hint = _NO_THREADS_HINT if _function_to_refuse is _thread.start_new_thread else NO_PROCESSES_HINT
+_THREAD_STARTERS = (_thread.start_new_thread, _thread.start_joinable_thread)
+for _function_to_refuse in (*_THREAD_STARTERS, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
+    _refusal_hint = _NO_THREADS_HINT if _function_to_refuse in _THREAD_STARTERS else NO_PROCESSES_HINT
     REPLACED_FUNCTIONS[id(_function_to_refuse)] = (
         _function_to_refuse,
         refusing_stub(_function_to_refuse, f"{_function_to_refuse.__name__}()", _refusal_hint),
@@ -226,9 +221,8 @@ REPLACED_ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
     (subprocess.Popen, "__init__", refusing_stub(subprocess.Popen.__init__, "a real process", NO_PROCESSES_HINT)),
     *((shutil, name, False) for name in vars(shutil) if name.startswith("_USE_CP_")),  # it hides errors of these
     (shutil, "_HAS_FCOPYFILE", False),  # macOS would copy in C, unseen
+    (pathlib._os, "_fcopyfile", None),
     (tempfile, "_name_sequence", None),
-    (uuid, "_generate_time_safe", None),
-    *((uuid, name, None) for name in vars(uuid) if name.startswith("_last_")),
 )
 """The attributes that a world replaces only in their owner, and not in all modules, as (owner, name, replacement)."""
 
@@ -237,7 +231,8 @@ REPLACED_ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
 # -----------------------------------------------------------------------------------------------------------
 
 _replaced_globals_by_module: dict[str, tuple[ModuleType, list[str]]] = {}
-"""A cache for each scanned module, by name: the module, and those of its globals that refer to a replaced function."""
+"""A cache for each scanned module, by name: the module, and those of its globals that refer to a replaced function. A
+lazy import counts, because it may become one later."""
 _scanned_modules: list[object] = []
 """The contents of `sys.modules` when `_globals_to_swap` was last computed."""
 _globals_to_swap: list[tuple[ModuleType, str]] = []
@@ -268,7 +263,11 @@ def _references_to_swap(table: dict[int, Any]) -> Iterator[tuple[ModuleType, str
                 continue
             known = _replaced_globals_by_module[name] = (
                 module,
-                [key for key, value in list(vars(module).items()) if id(value) in table],
+                [
+                    key
+                    for key, value in list(vars(module).items())
+                    if id(value) in table or type(value) is LazyImportType
+                ],
             )
         for key in known[1]:
             yield module, key

@@ -63,3 +63,5 @@ def _stat_and_note_lookup(host: HostFiles, call: Callable[..., Any], path: Any, 
 
 for _os_function_to_patch in (os.stat, os.lstat, os.access, os.readlink):
     intercept(_os_function_to_patch, _stat_and_note_lookup)
+if hasattr(os, "statx"):  # only on Linux, and not in a Python that was built for old systems
+    intercept(os.statx, _stat_and_note_lookup)
