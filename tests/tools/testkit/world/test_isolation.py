@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import copy
 import gc
+import importlib.util
 import multiprocessing
 import os
 import queue
@@ -21,7 +22,6 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from functools import partial
-from types import ModuleType
 
 import pytest
 import trio
@@ -132,12 +132,15 @@ def test_ids_stay_in_order_over_restarts_that_take_no_time(new_id):
     assert ids == sorted(set(ids))
 
 
-def test_a_lazy_import_that_is_resolved_between_two_worlds_is_simulated(monkeypatch):
+def test_a_lazy_import_that_is_resolved_between_two_worlds_is_simulated(monkeypatch, tmp_path):
     async def main():
         return module.getnode()
 
-    monkeypatch.setitem(sys.modules, "lazy_user", module := ModuleType("lazy_user"))
-    exec("lazy from loaded_later import getnode", vars(module))  # from a loaded module, Python takes it at once
+    # From a module that is loaded already, Python would take the name at once.
+    (tmp_path / "lazy_user.py").write_text("lazy from loaded_later import getnode")
+    spec = importlib.util.spec_from_file_location("lazy_user", tmp_path / "lazy_user.py")
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+    monkeypatch.setitem(sys.modules, "lazy_user", module)
     monkeypatch.setitem(sys.modules, "loaded_later", uuid)
     World().run(trio.sleep, 0)
     assert module.getnode is uuid.getnode
