@@ -13,8 +13,12 @@ from tests.kernel.guest import manual
 from tests.kernel.trial import HOST_NETWORK, Stopped, attempt, progress, run
 
 HOST_PACKAGES = {"mmdebstrap": "mmdebstrap", "mkfs.ext4": "e2fsprogs", "pip3": "python3-pip", "git": "git"}
+CONDA_PACKAGES = {"micromamba": "micromamba"}
 GUEST_PACKAGES = "linux-image-cloud-amd64 systemd-sysv udev dbus openssh-server kmod iptables podman crun catatonit"
 CHECKOUT = "/srv/checkout"
+VERSION = (manual.ROOT / ".python-version").read_text().strip()
+PYTHON = "opt/python"
+"""Where the guest and the container have Python. Debian's own is too old, so it comes from conda-forge."""
 BUILD_LIMIT_S = 900
 CONTAINED = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 """The mounts and the processes of a command under this one end with it."""
@@ -22,7 +26,7 @@ CHROOT = """
 mount --bind "$1" "$1" && cd "$1"
 mount -t proc proc proc; mount --rbind /dev dev; mount --rbind -o ro /sys sys
 mount -t tmpfs tmpfs run; mount -t tmpfs tmpfs dev/shm
-exec env -i HOME=/root PATH=/usr/sbin:/usr/bin chroot . sh -ec "$2"
+exec env -i HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin chroot . sh -ec "$2"
 """
 
 
@@ -34,13 +38,15 @@ def _download(*words: object) -> None:
 
 
 class Image:
-    """The guest's files. They begin as Debian with these packages, a copy of `source`, and the container image `shardkv`."""
+    """The guest's files. They begin as Debian with these packages, Python, a copy of `source`, and the container image
+    `shardkv`."""
 
     def __init__(self, folder: Path, source: Path, *packages: str) -> None:
         self.root = folder / "root"
         progress("installing Debian 12")
         included = f"--include={GUEST_PACKAGES} {' '.join(packages)}"
         _download("mmdebstrap", "--variant=minbase", included, "bookworm", self.root)
+        self._install_python(folder / "conda")
         self._copy_checkout(source)
         self._download_wheels(source)
         self._build_container_image(folder / "base")
@@ -60,6 +66,14 @@ class Image:
         run("mkfs.ext4", "-q", "-d", self.root, disk, "12G", limit_s=BUILD_LIMIT_S)
         shutil.rmtree(self.root)
 
+    def _install_python(self, cache: Path) -> None:
+        progress(f"installing Python {VERSION}")
+        places = (f"--root-prefix={cache}", f"--prefix={self.root / PYTHON}", f"--relocate-prefix=/{PYTHON}")
+        packages = ("--override-channels", "--channel=conda-forge", f"python={VERSION}")
+        _download("micromamba", "create", "--yes", *places, *packages)
+        shutil.rmtree(cache)
+        (self.root / f"usr/local/bin/python{VERSION}").symlink_to(f"/{PYTHON}/bin/python{VERSION}")
+
     def _copy_checkout(self, source: Path) -> None:
         checkout = self.root / CHECKOUT.lstrip("/")
         for name in run("git", "-C", source, "ls-files", "-z", "--cached", "--others", "--exclude-standard").split(
@@ -77,17 +91,17 @@ class Image:
         wanted = (
             settings["build-system"]["requires"] + project["dependencies"] + project["optional-dependencies"]["tls"]
         )
-        for python in ("3.11", "3.13"):  # of the guest, and of the container
-            options = ("--only-binary=:all:", f"--python-version={python}", f"--dest={self.root / 'wheels'}")
-            _download("pip3", "download", "--no-cache-dir", *options, *wanted)
+        options = ("--only-binary=:all:", f"--python-version={VERSION}", f"--dest={self.root / 'wheels'}")
+        _download("pip3", "download", "--no-cache-dir", *options, *wanted)
 
     def _build_container_image(self, base: Path) -> None:
-        progress("building the Containerfile, with Debian 13 as a stand-in for python:3.13-slim")
-        _download("mmdebstrap", "--variant=apt", "--include=python3-venv python-is-python3", "trixie", base)
-        run("tar", "-cf", self.root / "base.tar", "-C", base, ".", "-C", self.root, "wheels")
+        progress(f"building the Containerfile, with Debian 13 and that Python as a stand-in for python:{VERSION}-slim")
+        _download("mmdebstrap", "--variant=apt", "trixie", base)
+        run("tar", "-cf", self.root / "base.tar", "-C", base, ".", "-C", self.root, "wheels", PYTHON)
         shutil.rmtree(base)
-        self.run("""
-            podman import -c 'ENV PATH=/usr/bin' -c 'ENV PIP_NO_INDEX=1' -c 'ENV PIP_FIND_LINKS=/wheels' /base.tar base
+        self.run(f"""
+            podman import -c 'ENV PATH=/{PYTHON}/bin:/usr/bin' -c 'ENV PIP_NO_INDEX=1' -c 'ENV PIP_FIND_LINKS=/wheels' \\
+                /base.tar base
             podman build --isolation chroot --layers=false --pull=never --build-arg BASE=localhost/base \\
                 -t shardkv -f docs/examples/kubernetes/Containerfile .
             rm /base.tar

@@ -6,7 +6,7 @@ import click
 
 from tests.kernel import trial
 from tests.kernel.guest import manual, qemu
-from tests.kernel.guest.image import Image
+from tests.kernel.guest.image import CONDA_PACKAGES, Image
 from tests.kernel.kubernetes import cluster
 from tests.kernel.kubernetes.example import Example
 
@@ -18,7 +18,7 @@ def kubernetes(delete_a_key: bool) -> None:
 
     Exit codes: 0 passed, 1 failed, 2 wrong options, 3 the trial cannot run here.
     """
-    trial.need({**qemu.HOST_PACKAGES, "openssl": "openssl"}, qemu.DEVICE, conda=cluster.PACKAGES)
+    trial.need({**qemu.HOST_PACKAGES, "openssl": "openssl"}, qemu.DEVICE, conda=CONDA_PACKAGES | cluster.PACKAGES)
     with trial.isolated() as folder:
         image = Image(folder, manual.ROOT, *cluster.NODE_PACKAGES)
         cluster.install_node(image)

@@ -8,7 +8,7 @@ import click
 
 from tests.kernel import trial
 from tests.kernel.guest import manual, qemu
-from tests.kernel.guest.image import Image
+from tests.kernel.guest.image import CONDA_PACKAGES, Image
 from tests.kernel.machine import containers, services
 
 
@@ -27,9 +27,9 @@ def machine(only: str | None, source: Path) -> None:
     """
     if not (source / "shardkv/version.py").is_file() or not (source / ".git").exists():
         raise click.BadParameter(f"{source} is not a git checkout of shardkv", param_hint="--source")
-    trial.need(qemu.HOST_PACKAGES, qemu.DEVICE)
+    trial.need(qemu.HOST_PACKAGES, qemu.DEVICE, conda=CONDA_PACKAGES)
     with trial.isolated() as folder:
-        image = Image(folder, source, "python3-venv")
+        image = Image(folder, source, "openssl")
         services.install(image)
         with qemu.Guest(folder, image) as guest:
             with qemu.step("booting the guest"):

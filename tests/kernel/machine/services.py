@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.kernel.guest import manual
 from tests.kernel.guest.client import Writer, writing
-from tests.kernel.guest.image import Image
+from tests.kernel.guest.image import VERSION, Image
 from tests.kernel.guest.qemu import SUBNET, Guest, step
 from tests.kernel.trial import Failed, progress
 
@@ -21,9 +21,8 @@ SUSPEND_S = 60
 
 
 def install(image: Image) -> None:
-    """Take the manual's first step. The image already has the package python3-venv, and has no network."""
-    offline = {"apt-get update && apt-get install -y python3-venv": "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels"}
-    image.run(manual.code("apt-get update", offline))
+    """Take the manual's first step. The image has no network."""
+    image.run("export PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels\n" + manual.code(f"python{VERSION} -m venv"))
 
 
 def check(guest: Guest, folder: Path) -> None:
