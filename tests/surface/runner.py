@@ -19,6 +19,7 @@ from select import select
 from typing import Any
 
 from shardkv.tools.cli.main import main
+from shardkv.tools.cluster.processes import open_pidfd
 from tests.support.forks import SCRIPT
 from tests.surface.manual import Manual
 from tests.surface.names import commands, help_texts
@@ -69,7 +70,7 @@ class Process:
                 atexit._run_exitfuncs()
                 sys.stdout.flush()
                 os._exit(int(code or 0))
-        self._end_fd = os.pidfd_open(self._pid)
+        self._end_fd = open_pidfd(self._pid)
 
     def output(self, stream: int = 1) -> str:
         """What it has written so far to standard output (1) or standard error (2)."""
