@@ -9,6 +9,7 @@ import coverage
 import pytest
 
 _measure = coverage.Coverage(data_suffix=True)
+_measure.set_option("run:core", "ctrace")  # the default one cannot record which test has reached a line
 _measure.start()
 _contexts = [""]
 

@@ -157,7 +157,6 @@ def test_the_folder_of_something_else_is_refused(tmp_path: Path) -> None:
         assert sorted(tmp_path.rglob("*")) == before
 
 
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # of threads, which the child does not use
 def test_a_forked_process_gets_the_folder_when_its_parent_has_closed_it(tmp_path: Path) -> None:
     kv = shardkv.open_sync(tmp_path)
     kv.put("k", b"parent")

@@ -70,7 +70,8 @@ def test_real_imports():
     assert "SHARDKV_TOKEN" not in os.environ
     assert not {"asyncio", "shardkv.tools.testkit.world", "shardkv.tools.testkit.sim_cluster.world"} & {*sys.modules}
 """)
-    said = run_pytest(tmp_path, "-k", "real", "-p", "no:anyio", others=True).stdout
+    others_with_asyncio = ("-p", "no:anyio", "-p", "no:debugging")  # pdb imports it
+    said = run_pytest(tmp_path, "-k", "real", *others_with_asyncio, others=True).stdout
     assert "3 passed" in said and "1 of 1 restarts fully audited" in said, said
 
 
