@@ -62,7 +62,7 @@ def extensions() -> list[Extension]:
     """Translate the modules to C."""
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
     if not shutil.which(compiler.split()[0]) or not Path(sysconfig.get_path("include"), "Python.h").exists():
-        sys.exit("to compile shardkv you need a C compiler and Python's headers (on Debian: gcc and python3-dev)")
+        sys.exit("to compile shardkv you need a C compiler and Python's headers")
     from mypyc.build import mypycify
 
     for old in ROOT.glob("build/lib.*"):  # a wheel would get its libraries, too

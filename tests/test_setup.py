@@ -244,7 +244,7 @@ def test_a_dependency_without_a_wheel_is_one_clear_line(machine: Machine, tiny: 
             'exec python3 -c "import sys; sys.version_info = (3, 14, 2); $2"',
             "Python 3.15 or newer is needed, and this is 3.14",
         ),
-        ('[ "$2" != pip ] && exec python3 "$@"', "(on Debian: apt-get install python3-pip)"),
+        ('[ "$2" != pip ] && exec python3 "$@"', "python9 -m ensurepip --upgrade"),
     ],
     ids=["none", "too old", "no pip"],
 )

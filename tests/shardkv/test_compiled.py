@@ -58,7 +58,7 @@ def test_a_library_of_older_source_is_refused(tmp_path: Path) -> None:
 @pytest.mark.medium
 def test_without_a_compiler_there_is_one_clear_line() -> None:
     done = run(CHECKOUT, "setup.py", "-q", "build_ext", "--inplace", SHARDKV_COMPILE="1", CC="no-such-compiler")
-    line = "to compile shardkv you need a C compiler and Python's headers (on Debian: gcc and python3-dev)\n"
+    line = "to compile shardkv you need a C compiler and Python's headers\n"
     assert (done.returncode, done.stderr) == (1, line)
 
 
