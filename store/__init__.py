@@ -20,6 +20,7 @@ The path of a write, from the interface to the disk:
 The files of a database:
 
     directory       the locks that say who may write, and the syncing of files and directories
+    presence        whether a file exists, without taking an I/O error or a missing permission for "no"
     held_files      which files a writer has open, and whether they are still those in the directory
     read_guard      tells a reader whether a writer may have overwritten what it has read
     data_file       checks data.mdb for damage before LMDB opens it

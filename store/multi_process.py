@@ -52,6 +52,7 @@ from shardkv.store.lmdb_engine import (
 )
 from shardkv.store.lock_file import prepare_lock_file, shrink_lock_file
 from shardkv.store.map_size import map_size
+from shardkv.store.presence import exists, is_symlink
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp
 from shardkv.store.writer import CLOSE_TIMEOUT_S
 
@@ -95,7 +96,7 @@ def why_not_shareable(path: Path) -> str:
         return "this kernel lacks open file description locks"
     try:
         _boot_and_pid_namespace_id()
-        kind = _file_system_type(next(place for place in (path, *path.parents) if place.exists()))
+        kind = _file_system_type(next(place for place in (path, *path.parents) if exists(place)))
     except OSError as error:
         return f"{error.filename} cannot be read{wrong_owner_hint(error)}"
     return (
@@ -126,7 +127,7 @@ def _boot_and_pid_namespace_id() -> str:
     clock."""
     spaces = [Path("/proc/self/ns", name) for name in ("pid", "time")]
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    return " ".join([boot, *(str(space.readlink()) for space in spaces if space.is_symlink())])
+    return " ".join([boot, *(str(space.readlink()) for space in spaces if is_symlink(space))])
 
 
 def _open_directory(path: Path) -> int:
@@ -218,7 +219,7 @@ class MultiProcessEngine(LmdbEngine):
         with _translate_open_errors(path), ExitStack() as undo:
             if not has_sharers(path):
                 check()
-            elif not (path / DATA_FILE).exists():  # LMDB would create an empty one
+            elif not exists(path / DATA_FILE):  # LMDB would create an empty one
                 raise CannotOpen(f"{path} is not a database: {DATA_FILE} is missing")
             locks = undo.enter_context(ExitStack())
             owner, is_first = share_ownership(path)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from shardkv.store.directory import chown_new_paths_like_parent
+from shardkv.store.presence import is_dir, is_file
 from shardkv.store.space import disk_free
 
 SEGMENT_FILE_SUFFIX = ".seg"
@@ -44,8 +45,8 @@ class DiskFiles:
 
     def sizes(self) -> dict[int, int]:
         found = {}
-        for path in self._folder.iterdir() if self._folder.is_dir() else ():
-            if path.stem.isdecimal() and path == self._path(int(path.stem)) and path.is_file():
+        for path in self._folder.iterdir() if is_dir(self._folder) else ():
+            if path.stem.isdecimal() and path == self._path(int(path.stem)) and is_file(path):
                 with suppress(FileNotFoundError):
                     found[int(path.stem)] = path.stat().st_size
         return dict(sorted(found.items()))

@@ -54,6 +54,7 @@ from shardkv.store.directory import chown_new_paths_like_parent, sync_directory,
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
 from shardkv.store.lmdb_engine import LmdbEngine, writable_engines_open_in
 from shardkv.store.map_size import map_size
+from shardkv.store.presence import is_dir
 from shardkv.store.space import MIN_SHRINK_GAIN_BYTES, SpaceMonitor, disk_free, format_shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
@@ -203,7 +204,7 @@ def _open_and_recover(
     alone: bool,
     renewed: str,
 ) -> tuple[LmdbEngine, InitialState]:
-    if not path.is_dir():
+    if not is_dir(path):
         raise DamagedFile(f"{path} is missing")
     state = open_shrinking_if_needed(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
     save_cut = partial(save_cut_entries, path.parent, stamp.gid, stamp.peer)
@@ -226,7 +227,7 @@ def open_shrinking_if_needed(
     refuse_old_peer(path.parent)
     with suppress(OSError):
         (path.parent / "ballast").unlink()  # up to 0.7.0 it held the space of the reserves
-    if map_bytes is not None and path.is_dir():
+    if map_bytes is not None and is_dir(path):
         map_bytes = map_size(read_file_sizes(path).needed_bytes, map_bytes)
     engine = LmdbEngine.open(path, tables, stamp, map_size_bytes=map_bytes)
     if _should_shrink(engine, disk_free_bytes(path)) and engine.shrink():
@@ -255,7 +256,7 @@ def _check_state_rebuildable(log: Engine, why: str) -> None:
 
 def _set_aside_damaged_state(path: Path) -> None:
     """Rename a damaged state/, durably. After a crash it has either name, and the next start continues from there."""
-    if path.is_dir():
+    if is_dir(path):
         aside = path.with_name(DAMAGED_STATE_DIR_NAME)
         shutil.rmtree(aside, ignore_errors=True)
         path.rename(aside)

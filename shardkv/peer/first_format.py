@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, PEER_NAME_GLOB
+from shardkv.store.presence import exists, is_dir
 from shardkv.user_files import read_toml
 
 MIGRATION_WORK_DIR_NAME = "upgrade.unfinished"
@@ -74,7 +75,7 @@ def old_directory_advice(file: Path, name: str, directory: Path) -> str:
     beside = file.absolute().parent / name
     if beside.resolve() == directory or not is_old_peer(directory):
         return ""
-    if (beside / "state").is_dir() and not is_old_peer(beside):
+    if is_dir(beside / "state") and not is_old_peer(beside):
         return f"{directory} has the format of the first release: move it away, and the migrated {beside} to its place"
     return (
         f"{directory} has the format of the first release. If the cluster was migrated, put the new {name} in its place. "
@@ -99,4 +100,4 @@ def needs_migration(folder: Path) -> bool:
             if is_old_settings(read_toml(path)):
                 return True
     peers = (path for path in folder.glob(PEER_NAME_GLOB) if not path.suffix)
-    return (folder / MIGRATION_WORK_DIR_NAME).exists() or any(map(is_old_peer, peers))
+    return exists(folder / MIGRATION_WORK_DIR_NAME) or any(map(is_old_peer, peers))

@@ -22,6 +22,7 @@ from shardkv.store.data_file import check_meta_and_pages_if_short, table_names
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import is_symlink
 
 _LEFTOVER_SUFFIX = ".leftover-"
 _LEFTOVER_NAME_PATTERN = re.compile(
@@ -50,7 +51,7 @@ def delete_leftovers_already_copied(directory: Path) -> None:
             leftover
             for database in installed
             for leftover in directory.glob(f"{database.name}{_LEFTOVER_SUFFIX}*")
-            if not leftover.is_symlink()
+            if not is_symlink(leftover)
             and is_source_of_rescued_copy(directory, database.name, leftover)
             and not has_writer(leftover)
         ]

@@ -21,6 +21,7 @@ from shardkv.raftlog.types import LogId, PeerId
 from shardkv.store.directory import DATA_FILE, InUse, has_writer, is_mount_point, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import is_symlink
 from shardkv.store.stamp import read_stamp
 
 
@@ -187,7 +188,7 @@ def put_back_rescued_copy(directory: Path) -> str:
 def _require_movable(database: Path, copy: Path) -> None:
     if has_writer(database):
         raise InUse(f"{database} is in use by another process, so {copy} is not put back: stop that process first")
-    if database.is_symlink() or is_mount_point(database):  # the copy would end up on another disk than was chosen
+    if is_symlink(database) or is_mount_point(database):  # the copy would end up on another disk than was chosen
         raise CannotOpen(
             f"{database} is a link or a mount point, so {copy} is not put back. For each folder of the copy, move all files "
             f"out of the peer's folder of that name, and the copy's {DATA_FILE} into it. Then start the peer"

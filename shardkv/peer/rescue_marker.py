@@ -18,6 +18,7 @@ from pathlib import Path
 
 from shardkv.places import PUT_BACK_MARKER_FILE, rescued_copies
 from shardkv.store.directory import DATA_FILE, OWNER_FILE, chown_new_paths_like_parent, sync_directory, sync_file
+from shardkv.store.presence import exists, is_dir, is_file
 
 DATABASE_KINDS = ("log", "state")
 _MARKER_BYTES_MAX = 512
@@ -45,7 +46,7 @@ def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
     """Mark the copy that this process has just made. `sources` has the fingerprints of its sources, by kind.
 
     The marker is durable on return. Raises `OSError`."""
-    files = {kind: copy / kind / DATA_FILE for kind in DATABASE_KINDS if (copy / kind).is_dir()}
+    files = {kind: copy / kind / DATA_FILE for kind in DATABASE_KINDS if is_dir(copy / kind)}
     for path in (*files.values(), copy):
         sync_file(path)  # a change time must survive a power cut too
     fingerprints = {kind: _fingerprint_if_exists(file) for kind, file in files.items()}
@@ -66,7 +67,7 @@ def write_marker(copy: Path, sources: Mapping[str, str] | None = None) -> None:
 def consume_marker(directory: Path) -> None:
     """Durably delete the marker that lets a start put the rescued copy of the databases back. The peer is about to
     write, which makes that copy stale. Raises `OSError`."""
-    if (directory / PUT_BACK_MARKER_FILE).exists():
+    if exists(directory / PUT_BACK_MARKER_FILE):
         sync_directory(directory)  # a start that was killed may have left its last rename unsynced
         (directory / PUT_BACK_MARKER_FILE).unlink()
         sync_directory(directory)
@@ -84,7 +85,7 @@ def marked_databases(copy: Path) -> dict[str, Path]:
                 # A peer of 0.9.0 ignores the marker, and may have run while the copy's folder was elsewhere. But taking
                 # a database out changes that folder too. Then this database shows that no peer has run.
                 is_half_back = any(path.parent != copy for path in databases.values())
-                is_complete = all(kind in files for kind in DATABASE_KINDS if (copy / kind).exists())
+                is_complete = all(kind in files for kind in DATABASE_KINDS if exists(copy / kind))
                 if is_complete and (is_half_back or _fingerprint_if_exists(copy) == folder):
                     return databases
     return {}
@@ -112,15 +113,15 @@ def is_source_of_rescued_copy(directory: Path, kind: str, database: Path) -> boo
 
 def _read_marker(directory: Path) -> object:
     marker = directory / PUT_BACK_MARKER_FILE
-    if not marker.is_file() or marker.stat().st_size > _MARKER_BYTES_MAX:
+    if not is_file(marker) or marker.stat().st_size > _MARKER_BYTES_MAX:
         return None
     return json.loads(marker.read_bytes())
 
 
 def _find_marked_database(copy: Path, kind: str, marked: object) -> Path:
     """Find a marked database, which an interrupted start may have moved already. Raises `FileNotFoundError`."""
-    path = copy / kind if (copy / kind).exists() else copy.parent / kind
-    was_opened = (path / OWNER_FILE).exists()
+    path = copy / kind if exists(copy / kind) else copy.parent / kind
+    was_opened = exists(path / OWNER_FILE)
     if was_opened or marked is None or _fingerprint_if_exists(path / DATA_FILE) != marked:
         raise FileNotFoundError(path)
     return path

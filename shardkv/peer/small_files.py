@@ -24,6 +24,7 @@ import trio
 from shardkv.peer.atomic_file import RunSync, write_file_atomically
 from shardkv.places import EPOCH_FILE, GROUP_RETIRED_FILE
 from shardkv.store.directory import sync_directory, sync_file
+from shardkv.store.presence import is_symlink
 
 TOKEN_LIST_FILE = "tokens"
 _FILES_THAT_KEEP_OUT = (TOKEN_LIST_FILE, GROUP_RETIRED_FILE)
@@ -51,7 +52,7 @@ def replace_small_file(
 
 def _has_contents(file: Path, data: bytes) -> bool:
     try:
-        return not file.is_symlink() and file.read_bytes() == data
+        return not is_symlink(file) and file.read_bytes() == data
     except OSError:
         return False
 

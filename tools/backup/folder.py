@@ -25,6 +25,7 @@ from shardkv.raftlog.storage import raise_format_version_to_level
 from shardkv.store.directory import list_non_ignored_names, locked_directory, make_directory, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import exists, is_dir
 from shardkv.store.read_guard import ReadGuard
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import ByteProgressCallback, CheckingWriter, Header, ShardHead, Totals, no_progress
@@ -98,9 +99,9 @@ def _write_backup(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: ByteP
 def require_empty_folder(folder: Path) -> None:
     """Raise `Refused` unless a restore may create a store in `folder`: it must be missing or empty, apart from hidden
     files and an unfinished restore."""
-    if not folder.exists():
+    if not exists(folder):
         return
-    if not folder.is_dir():
+    if not is_dir(folder):
         raise Refused(f"{folder} is a file: give the name of a new folder")
     if others := [name for name in list_non_ignored_names(folder) if name != RESTORING_DIR_NAME and name[0] != "."]:
         raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")

@@ -34,6 +34,7 @@ from shardkv.store.directory import (
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
+from shardkv.store.presence import exists, is_symlink
 from shardkv.store.semaphores import remove_unused_semaphores
 from shardkv.store.space import DISK_ALARM_THRESHOLD_BYTES, disk_free
 from shardkv.store.stamp import read_stamp, write_stamp
@@ -58,7 +59,7 @@ def create_restored_group(peers: Sequence[PeerSettings], state: RestoredGroupSta
     """
     for peer in peers:
         _remove_unfinished(peer)
-    done = [peer for peer in peers if (peer.directory / "state").exists()]
+    done = [peer for peer in peers if exists(peer.directory / "state")]
     if not all(_verify_earlier_restore(peer, state) for peer in done):
         return
     if missing := [peer for peer in peers if peer not in done]:
@@ -70,13 +71,13 @@ def create_restored_group(peers: Sequence[PeerSettings], state: RestoredGroupSta
     for peer in peers:
         sync_directory(peer.directory)  # also for a rename of an attempt that was killed
     for peer in peers:
-        if not (log := peer.directory / "log").exists():
+        if not exists(log := peer.directory / "log"):
             fill = partial(fill_restored_log, membership=peer.membership)
             LmdbEngine.create(log, LOG_TABLES, peer.stamp("log"), fill, map_size_bytes=peer.map_bytes)
 
 
 def _remove_unfinished(peer: PeerSettings) -> None:
-    if (path := peer.directory / RESTORING_DIR_NAME).is_symlink():
+    if is_symlink(path := peer.directory / RESTORING_DIR_NAME):
         raise StoreError(f"{path} is in the way, and is not from a restore: remove it")
     remove_unused_semaphores(path)
     shutil.rmtree(path, ignore_errors=True)  # what stays makes the next step fail

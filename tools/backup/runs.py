@@ -19,6 +19,7 @@ from tempfile import SpooledTemporaryFile
 
 from shardkv.machine.pages import Page
 from shardkv.store.engine import CannotOpen
+from shardkv.store.presence import is_dir
 
 MAX_IN_MEMORY_BYTES = 8 << 20
 MAX_FREE_EXTENTS = 1 << 16
@@ -47,7 +48,7 @@ def default_temp_folder() -> str:
     """Return the first writable directory among $SQLITE_TMPDIR, $TMPDIR, /var/tmp, /usr/tmp and /tmp, or else ".".
     /var/tmp is preferred because /tmp is often in memory."""
     folders = (os.environ.get("SQLITE_TMPDIR", ""), os.environ.get("TMPDIR", ""), "/var/tmp", "/usr/tmp", "/tmp")
-    return next((one for one in folders if os.access(one, os.W_OK | os.X_OK) and Path(one).is_dir()), ".")
+    return next((one for one in folders if os.access(one, os.W_OK | os.X_OK) and is_dir(Path(one))), ".")
 
 
 class RunFile:

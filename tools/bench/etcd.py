@@ -28,6 +28,7 @@ from typing import Any
 
 import trio
 
+from shardkv.store.presence import is_dir
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, read_process_usages
 from shardkv.tools.bench.system import LOAD_GENERATOR_NAME, Sample
@@ -184,7 +185,7 @@ _FSYNCS_PER_METRIC_COUNT = {
 
 def has_go_client() -> bool:
     """Return whether Go and Debian's sources of etcd's Go client are installed."""
-    return shutil.which("go") is not None and (DEBIAN_GOPATH / "src/go.etcd.io/etcd/clientv3").is_dir()
+    return shutil.which("go") is not None and is_dir(DEBIAN_GOPATH / "src/go.etcd.io/etcd/clientv3")
 
 
 def _need_etcd() -> None:

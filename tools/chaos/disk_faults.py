@@ -14,6 +14,7 @@ from random import Random
 import trio
 
 from shardkv.places import RUN_FOLDER
+from shardkv.store.presence import exists
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.arena import FaultSkipped as FaultSkipped
 from shardkv.tools.chaos.cluster import STORAGE_ERROR_EXIT_CODE, as_shardkv_system, clear_failpoints
@@ -226,7 +227,7 @@ def _why_no_strace() -> str:
     if not shutil.which("strace"):
         return "needs the Debian package strace"
     guard = Path("/proc/sys/kernel/yama/ptrace_scope")
-    closed = os.geteuid() != 0 and guard.exists() and guard.read_text(encoding="ascii").strip() != "0"
+    closed = os.geteuid() != 0 and exists(guard) and guard.read_text(encoding="ascii").strip() != "0"
     return f"needs root, or 0 in {guard}" if closed else ""
 
 

@@ -15,6 +15,8 @@ import os
 from pathlib import Path
 from random import Random
 
+from shardkv.store.presence import exists
+
 BLOCK_BYTES = 4096
 
 
@@ -100,7 +102,7 @@ class PowerLossFiles:
         lost = 0
         for path, blocks in sorted(self._dirty.items()):
             live, durable = self._live_and_durable_paths(path)
-            if not live.exists():
+            if not exists(live):
                 continue
             gone = {block for block in sorted(blocks) if rng.random() < share}
             _copy_blocks(live, durable, blocks - gone)

@@ -12,6 +12,7 @@ import click
 
 from shardkv import shell
 from shardkv.places import MANIFEST_FILE, settings_file
+from shardkv.store.presence import exists, is_dir, is_file
 from shardkv.tools.cli.common import (
     FullHelpGroup,
     dir_option,
@@ -133,7 +134,7 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
         async with open_cluster(cluster._known()) as remote:
             return [str(step) for step in await operator_steps_after_up(remote, cluster._situation(), is_up=is_up)]
 
-    is_new = not (cluster.folder / MANIFEST_FILE).exists()
+    is_new = not exists(cluster.folder / MANIFEST_FILE)
     try:
         report = await cluster.up(layout)
     except TooFewPeers as error:
@@ -154,7 +155,7 @@ def _warn_of_odd_options(folder: Path, redis: int, shards: int, source: Path | N
                 f"{folder} has other files, such as {others[0]!r:.60}: they stay, and the cluster's are put beside them"
             )
     count = shards if manifest is None else manifest.shards
-    if source is not None and source.is_dir() and manifest is None and count > 1:
+    if source is not None and is_dir(source) and manifest is None and count > 1:
         one_shard = shell.command("shardkv up", from_=source, groups=1, shards=1)
         warn(
             f"{source} has one shard, and the cluster will have {count}. A transaction across keys, or a write with lock=, "
@@ -177,7 +178,7 @@ def _open_store_to_start_from(source: Path | None, folder: Path, shards: int) ->
     """
     if source is None:
         return nullcontext()
-    if source.is_file():
+    if is_file(source):
         fail(f"--from takes a folder, and {source} is a file: for a backup, use `shardkv restore`", EXIT_USAGE)
     from shardkv.tools.cluster.files.settings import read_manifest
     from shardkv.tools.cluster.procedures.folder_source import open_embedded_key_source
@@ -362,7 +363,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
         print_json({"name": peer_name, "done": "add", "votes": votes})
     elif votes:
         click.echo(f"{peer_name} is a voter")
-    elif not settings_file(folder, peer_name).exists():
+    elif not exists(settings_file(folder, peer_name)):
         click.echo(f"{peer_name} is a learner, and is running: it votes when it has caught up")
     else:
         start = shell.command("shardkv serve --new", settings_file(folder, peer_name))

@@ -29,6 +29,7 @@ import click
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, flatten_exception_group
 from shardkv.places import DEFAULT_CLUSTER_DIR, MANIFEST_FILE, TOKEN_FILE, pid_file
+from shardkv.store.presence import exists, is_dir
 from shardkv.tools.cli.parameters import add_dir_to_suggested_commands, add_parameter_checks
 from shardkv.tools.cli.streams import OutputLost, exempt_key_from_redaction, rich_console
 from shardkv.tools.common.failure import (
@@ -321,7 +322,7 @@ def resolve_addresses_and_token(folder: Path | None, connect: str | None) -> Kno
             fail(f"--connect: {error}", EXIT_USAGE)
     assert folder is not None
     with one_line_errors():
-        if not (folder / MANIFEST_FILE).exists() and (folder / "state").is_dir():
+        if not exists(folder / MANIFEST_FILE) and is_dir(folder / "state"):
             os.scandir(folder / "state").close()  # another user's store looks empty: say whose it is
         manifest = need_manifest(folder)
         known = replace(KnownPeers.of(manifest), token=_find_token_or_fail(folder))

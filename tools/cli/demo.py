@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.shell import command, wrap_paragraph
+from shardkv.store.presence import exists
 from shardkv.tools.cli.common import interrupt_on_sigterm, json_option, print_json, run_async_or_fail
 from shardkv.tools.cli.streams import OutputLost
 from shardkv.tools.common.failure import EXIT_NEGATIVE, fail
@@ -160,7 +161,7 @@ def _print_result(outcome: DemoResult, peers: int, disk: Path) -> None:
     word = "... Passed --" if outcome.passed else "... FAILED --"
     times = f"time {outcome.seconds:4.1f}s #peers {peers} #RPCs {outcome.rpcs:5d} #Ops {outcome.ops:4d}"
     click.echo(f"  {word}  {times}")
-    if disk.exists():  # a run may fail before the kill
+    if exists(disk):  # a run may fail before the kill
         click.echo(f"\nTo look at the disk of {outcome.killed} as the kill left it, run:")
         click.echo("  " + command([*_shardkv_command(), "inspect", "info"], disk))
 
@@ -187,4 +188,4 @@ def _shardkv_command() -> list[str]:
     script, on_path = Path(sys.executable).with_name("shardkv"), shutil.which("shardkv")
     if on_path is not None and Path(on_path).resolve() in (script.resolve(), Path(sys.argv[0]).resolve()):
         return ["shardkv"]
-    return [str(script)] if script.exists() else [sys.executable, "-m", "shardkv"]
+    return [str(script)] if exists(script) else [sys.executable, "-m", "shardkv"]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from shardkv.store.presence import exists
 from shardkv.tools.cli.common import json_option, one_line_errors, print_json
 from shardkv.tools.common.failure import fail
 
@@ -35,7 +36,7 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
         fail(f"there is no story {name!r}: {', '.join(STORIES)}", 2)
     if folder is None:
         fail("name a directory for the incident; it must not exist", 2)
-    if folder.exists():
+    if exists(folder):
         fail(f"{folder} exists already: name a new directory", 2)
     with one_line_errors():
         made = simulate_story_to_disks(name, folder)

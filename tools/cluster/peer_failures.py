@@ -4,6 +4,7 @@ import time
 
 from shardkv.failures import REQUEST_BUG_LOG_PREFIX
 from shardkv.raftlog.node import StorageStalled
+from shardkv.store.presence import exists
 from shardkv.store.writer import CommitStalled
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import last_error
@@ -26,7 +27,7 @@ def peer_deaths(cluster: LocalCluster) -> list[str]:
         for event in process.events(0):
             if event.get("event") == "error":
                 found.append(f"{name} died of its own error: {str(event.get('text')).removeprefix(f'{name}: ')}")
-        text = process.log_file.read_text(errors="replace") if process.log_file.exists() else ""
+        text = process.log_file.read_text(errors="replace") if exists(process.log_file) else ""
         if "Traceback (most recent call last)" in text:  # tidy: Python's words
             until = time.monotonic() + TRACEBACK_WRITE_WAIT_S
             while process.is_running() and time.monotonic() < until:

@@ -9,6 +9,7 @@ import trio
 
 from shardkv.errors import Refused
 from shardkv.raftlog.net.base import CallFailed
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.local import EXIT_AFTER_SIGNAL_TIMEOUT_S, LocalCluster
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess
@@ -28,7 +29,7 @@ class ProcessTrap:
         self.setting = f"{point}=kill@{occurrence}"
         self.paused_ms = 0
         self.is_left_set = False
-        self._since = process.log_file.stat().st_size if process.log_file.exists() else 0
+        self._since = process.log_file.stat().st_size if exists(process.log_file) else 0
 
     def has_struck(self) -> bool:
         """Return whether the failpoint has fired since this trap was created."""

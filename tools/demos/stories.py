@@ -24,6 +24,7 @@ from shardkv.raftlog.storage import LOG_TABLES, index_key, read_entries
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.directory import DATA_FILE, sync_descriptor
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import exists
 from shardkv.store.records import add_checksum_header
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import write_directories
@@ -77,7 +78,7 @@ def simulate_story_to_disks(name: str, folder: Path) -> list[Path]:
     """Simulate the accident `name`, write the peers' directories into the new `folder`, and return them. Raises
     `KeyError` if there is no such accident, and `FileExistsError`."""
     story = STORIES[name]
-    if folder.exists():
+    if exists(folder):
         raise FileExistsError(f"{folder} exists already")
 
     async def body(world: SimWorld) -> list[Path]:

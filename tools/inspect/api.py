@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import Literal
 
 from shardkv.config import ShardConfig
+from shardkv.store.presence import is_dir
 from shardkv.tools.inspect.api_peer import DiskError, Peer, as_disk_errors, is_controller_disk, make_peer
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, Doubt, open_doubts
 from shardkv.tools.inspect.checks.findings import Finding
@@ -238,7 +239,7 @@ def open(directory: str | os.PathLike[str]) -> Disks:
     last = {place.name: place for place in found}
     keys = {place: place.name if last[place.name] == place else str(place.relative_to(path)) for place in found}
     read = PeerCache(scope)
-    if path in read.errors and not any((path / part).is_dir() for part in ("log", "state")):
+    if path in read.errors and not any(is_dir(path / part) for part in ("log", "state")):
         raise DiskError(read.errors[path].message)
     with as_disk_errors():
         check_same_cluster(list(read.heads.values()), 0)

@@ -35,6 +35,7 @@ from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.shell import command
 from shardkv.store.directory import OWNER_FILE, chown_new_paths_like_parent, sync_directory, sync_file
+from shardkv.store.presence import exists, is_dir, is_file, is_symlink
 from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
 from shardkv.tools.cluster.files.claim import GITIGNORE_FILE, PRE_MIGRATION_DATA_FOLDER_NAME, ignore_in_git
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
@@ -79,9 +80,7 @@ def migrate(folder: Path, tell: ProgressCallback, *, accept_loss: bool = False) 
 
 
 def _is_committed(folder: Path) -> bool:
-    return (folder / MIGRATION_WORK_DIR_NAME / "result").exists() and not (
-        folder / MIGRATION_WORK_DIR_NAME / "old"
-    ).exists()
+    return exists(folder / MIGRATION_WORK_DIR_NAME / "result") and not exists(folder / MIGRATION_WORK_DIR_NAME / "old")
 
 
 def _lock_peer_directories(stack: ExitStack, folder: Path) -> None:
@@ -90,7 +89,7 @@ def _lock_peer_directories(stack: ExitStack, folder: Path) -> None:
     for directory in peer_paths(folder):
         running = is_locked(pid_file(folder, directory.name))
         for path in (directory / "log", directory / "state"):
-            if path.is_dir():
+            if is_dir(path):
                 try:
                     fcntl.flock(stack.enter_context((path / OWNER_FILE).open("a+")), fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
@@ -115,7 +114,7 @@ def _refuse_data_elsewhere(folder: Path, directories: list[Path]) -> None:
     and it may have newer writes."""
     gathered = {directory.resolve() for directory in directories}  # several machines may use the same path
     for name, data in data_directories(folder).items():
-        if data.resolve() not in gathered and any((data / part).exists() for part in ("log", "state")):
+        if data.resolve() not in gathered and any(exists(data / part) for part in ("log", "state")):
             raise ClusterError(
                 f"{name}.toml has its data in {data.resolve()}, but the upgrade reads {folder / name}, so nothing was "
                 f"changed: stop the peer, move any stale copy away, and move its directory there or link to it"
@@ -125,7 +124,7 @@ def _refuse_data_elsewhere(folder: Path, directories: list[Path]) -> None:
 def _build_new_data_in_work_dir(folder: Path, tell: ProgressCallback, accept_loss: bool) -> None:
     """Build WORK/new and WORK/result, and create an empty WORK/old. The old data is not changed."""
     manifest = read_old_manifest(folder)
-    directories = [path for path in peer_paths(folder) if path.is_dir()]
+    directories = [path for path in peer_paths(folder) if is_dir(path)]
     _check_can_migrate(folder, manifest, directories)
     work, new = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "new"
     for path in (work, work / "old", new):
@@ -159,7 +158,7 @@ def _check_can_migrate(folder: Path, manifest: Manifest | None, directories: lis
     `folder` has only a copy of the manifest."""
     for directory in directories:
         state = directory / "state"
-        if not is_old_peer(directory) and state.is_dir() and not lmdb_page_findings(state):
+        if not is_old_peer(directory) and is_dir(state) and not lmdb_page_findings(state):
             raise ClusterError(
                 f"{directory} has the current format, but other files in {folder} have that of the first release: "
                 f"remove those that do not belong to this cluster"
@@ -197,7 +196,7 @@ def _commit(folder: Path) -> None:
     """Take the old directories out of use, and copy the old files. Then commit the migration with a single rename."""
     work, old = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "old"
     for path in (folder / MANIFEST_FILE, *peer_paths(folder, ".toml")):
-        if path.exists():
+        if exists(path):
             sync_file(Path(shutil.copy(path, old)))
     sync_directory(old)
     moved = [path for path in (*peer_paths(folder), folder / LOGS_FOLDER) if os.path.lexists(path)]
@@ -217,10 +216,10 @@ def _commit(folder: Path) -> None:
 
 def _make_links_absolute(folder: Path, moved: list[Path]) -> list[str]:
     """Make the links that lead out of `moved` absolute, so that they stay valid. Returns a line about each."""
-    real = [path for path in moved if not path.is_symlink()]
+    real = [path for path in moved if not is_symlink(path)]
     lines = []
     for link in (*moved, *(inner for path in real for inner in sorted(path.rglob("*")))):
-        if link.is_symlink() and not any(map((target := link.resolve()).is_relative_to, real)):
+        if is_symlink(link) and not any(map((target := link.resolve()).is_relative_to, real)):
             if not link.readlink().is_absolute():
                 (new := folder / MIGRATION_WORK_DIR_NAME / "link").symlink_to(target)
                 new.replace(link)
@@ -235,7 +234,7 @@ def _make_links_absolute(folder: Path, moved: list[Path]) -> list[str]:
 def _roll_back(folder: Path) -> None:
     """Undo a migration that was begun but not committed, if there is one."""
     work, old = folder / MIGRATION_WORK_DIR_NAME, folder / MIGRATION_WORK_DIR_NAME / "old"
-    if not work.exists() or _is_committed(folder):
+    if not exists(work) or _is_committed(folder):
         return
     (work / "result").unlink(missing_ok=True)  # before WORK/old goes: a result alone means that it was decided
     sync_directory(work)
@@ -248,7 +247,7 @@ def _install_migrated_data(folder: Path) -> list[str]:
     work = folder / MIGRATION_WORK_DIR_NAME
     ignore_in_git(folder)
     (work / "new" / GITIGNORE_FILE).unlink(missing_ok=True)  # it would replace the user's
-    _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == MANIFEST_FILE, path.is_file())), folder)
+    _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == MANIFEST_FILE, is_file(path))), folder)
     lines = (work / "result").read_text(encoding="utf-8").splitlines()
     shutil.rmtree(work)
     sync_directory(folder)

@@ -22,6 +22,7 @@ from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import ZERO_LOG_ID, EntryKind, LogId, Member, Membership, VotingMode
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import exists
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
 from shardkv.tools.cluster.files.settings import Manifest
@@ -93,7 +94,7 @@ def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldP
 
     with suppress(*_DAMAGE_ERRORS):
         # Controllers whose store is a single server (kvsrv) have no log.
-        if gid == 0 and not (directory / "log").exists():
+        if gid == 0 and not exists(directory / "log"):
             peer.state, peer.kvsrv = opened("state", first_release_state_tables(0, with_log=False)), True
             assert peer.stamp is not None
             peer.membership = Membership((Member(number, peer.stamp.incarnation),))

@@ -16,6 +16,7 @@ from shardkv.places import (
     settings_file,
 )
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.files.settings import (
     CLUSTER_ID_BYTES,
     CONFIG_STORE_KINDS,
@@ -48,7 +49,7 @@ def read_old_manifest(folder: Path) -> Manifest | None:
     is missing although peers' settings files exist. If the settings were already upgraded before the data was gathered
     here, their tokens are kept."""
     files = peer_paths(folder, ".toml")
-    if not (folder / MANIFEST_FILE).exists():
+    if not exists(folder / MANIFEST_FILE):
         if files:
             raise SettingsError(
                 f"{folder / MANIFEST_FILE} is missing: all peers are upgraded together, in the folder with it"
@@ -142,7 +143,7 @@ def migrated_peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int
     ignored, because `up` generates them."""
     settings = manifest.settings(folder, gid, peer)
     path = settings_file(folder, settings.name)
-    if manifest.local or not path.exists():
+    if manifest.local or not exists(path):
         return settings
     old = TomlTable.read(path)
     peers = _addresses_in(old)

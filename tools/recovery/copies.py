@@ -25,6 +25,7 @@ from shardkv.raftlog.storage import read_group_and_wall_time, read_hard_state, r
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, VotingMode
 from shardkv.shell import command
 from shardkv.store.engine import CorruptRecord, StoreError
+from shardkv.store.presence import is_dir
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import PeerStateShardRows, ReadOnlyShardRows, checked_rows
 from shardkv.tools.backup.spool import BackupSortedByShard
@@ -143,7 +144,7 @@ def open_sources(
     """Open the peer directories and backups in `paths` as recovery sources. Of several survivors of one group, return
     only the one with the newest log, which Raft would have elected. Raises `Failure`, `StoreError` and `OSError`."""
     found = [
-        (_open_directory_source if path.is_dir() else _open_backup_source)(stack, path, cluster, wall_ms)
+        (_open_directory_source if is_dir(path) else _open_backup_source)(stack, path, cluster, wall_ms)
         for path in dict.fromkeys(paths)
     ]
     latest = {source.gid: source for source in sorted(found, key=lambda source: source.last)}

@@ -65,7 +65,7 @@ def test_a_get_or_a_put_loads_little_more_than_the_client(folder: Path, words: s
     ours = {name for name in modules if name.startswith("shardkv.")}
     assert not modules & {*OF_A_PEER, "rich", "shardkv.tools.cluster.local", "shardkv.tools.cluster.remote.peer_calls"}
     assert not [name for name in ours if name.startswith(("shardkv.machine", "shardkv.ctrler"))]
-    assert len(ours) <= 86, sorted(ours)
+    assert len(ours) <= 87, sorted(ours)
     assert searches == 0
 
 

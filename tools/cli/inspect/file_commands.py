@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from shardkv.peer.first_format import is_old_peer, upgrade_advice
+from shardkv.store.presence import exists, is_symlink
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY_ARGUMENT, print_rows
 from shardkv.tools.common.failure import EXIT_NEGATIVE, EXIT_UNREACHABLE, fail, warn
@@ -16,7 +17,7 @@ from shardkv.tools.inspect.text.formatting import Row
 
 
 def _check_path_unused(context: click.Context, parameter: click.Parameter, value: Path) -> Path:
-    if value.exists() or value.is_symlink():
+    if exists(value) or is_symlink(value):
         raise click.UsageError(f"{value} exists already: nothing is overwritten, give another name")
     return value
 

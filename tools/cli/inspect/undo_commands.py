@@ -16,6 +16,7 @@ import click
 
 from shardkv.peer.atomic_file import open_replacement
 from shardkv.shell import command
+from shardkv.store.presence import exists, is_file, is_symlink
 from shardkv.tools.cli.common import json_option, print_json
 from shardkv.tools.cli.data import wall_ms
 from shardkv.tools.cli.inspect.commands import (
@@ -111,7 +112,7 @@ def undo(
     """
     if is_address(directory):
         fail(f"{directory} is an address, but an undo is read from the directories of all groups", EXIT_USAGE)
-    if output is not None and (output.is_symlink() or (output.exists() and not output.is_file())):
+    if output is not None and (is_symlink(output) or (exists(output) and not is_file(output))):
         fail(f"--output must be a regular file, not {output}", EXIT_USAGE)
     since_ms = resolve_time_option("--since", since, [directory], bound=True) or 0
     until_ms = resolve_time_option("--until", until, [directory], bound=True)
@@ -171,7 +172,7 @@ def _save_old_values(found: UndoPlan, file: Path) -> None:
     empty.
     """
     # The existing file may be from an earlier try, when the disks still had everything.
-    if (found.gaps or not found.counts["saved"]) and file.exists() and file.stat().st_size:
+    if (found.gaps or not found.counts["saved"]) and exists(file) and file.stat().st_size:
         why = f"may be incomplete ({'; '.join(found.gaps)})" if found.gaps else "has no key to restore"
         fail(
             f"nothing was saved: this undo {why}, so it does not replace the older {file}. Give another --output",

@@ -22,6 +22,7 @@ from shardkv.places import (
 )
 from shardkv.raftlog.net.access import Token
 from shardkv.store.directory import DATA_FILE, list_non_ignored_names, sync_file, wrong_owner_hint
+from shardkv.store.presence import exists, is_dir
 from shardkv.tools.cluster.files.toml_file import SettingsError, as_settings_errors, write_durably
 from shardkv.tools.common.failure import warn
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
@@ -61,11 +62,11 @@ def file_ownership_hint(directory: Path) -> str:
 def refuse_store_or_peer_directory(folder: Path) -> None:
     """Raise `SettingsError` if the folder is a store, a peer's directory or a database. With a cluster's files in it,
     it could not be opened any more."""
-    if (folder / "log" / DATA_FILE).exists() or (folder / DATA_FILE).exists():
+    if exists(folder / "log" / DATA_FILE) or exists(folder / DATA_FILE):
         raise SettingsError(
             f"{folder} has the data of a peer or another database: give the cluster a folder of its own"
         )
-    if (folder / "state" / DATA_FILE).exists():
+    if exists(folder / "state" / DATA_FILE):
         from shardkv.shell import command  # `get` and `put` load this module
 
         raise SettingsError(
@@ -81,7 +82,7 @@ def check_existing_token_and_ca_files(folder: Path) -> None:
     if os.path.lexists(folder / CA_FILE):
         raise SettingsError(f"{folder / CA_FILE} exists, but no cluster: move it away, or name another --dir")
     for name, role in ((SECRET_FILE, "secret"), (TOKEN_FILE, "operator's token")):
-        if (path := folder / name).exists():
+        if exists(path := folder / name):
             with as_settings_errors(path):
                 Token.parse(read_text(path, MAX_TOKEN_FILE_BYTES))
             if path.stat().st_mode & stat.S_IROTH:  # as `echo` leaves it
@@ -92,7 +93,7 @@ def check_existing_token_and_ca_files(folder: Path) -> None:
 
 def non_cluster_file_names(folder: Path) -> list[str]:
     """Return the names in `folder` that do not belong to a cluster, ignoring hidden files."""
-    names = list_non_ignored_names(folder) if folder.is_dir() else ()
+    names = list_non_ignored_names(folder) if is_dir(folder) else ()
     return [name for name in names if not any(fnmatchcase(name, pattern) for pattern in (*CLUSTER_FILE_PATTERNS, ".*"))]
 
 
@@ -100,7 +101,7 @@ def ignore_in_git(folder: Path) -> None:
     """Keep the cluster's files out of git. They are named one by one: the folder may have the user's files, too. If the
     user has an ignore file there that does not cover the secrets, the patterns are appended to it."""
     path = folder / GITIGNORE_FILE
-    is_new = not path.exists()
+    is_new = not exists(path)
     names = dict.fromkeys((*CLUSTER_FILE_PATTERNS, *SECRET_COPY_PATTERNS))
     patterns = (f"/{name}\n" for name in names if is_new or name != GITIGNORE_FILE)  # the user's file belongs in git
     text = "# Written by shardkv: the data and the secrets of a cluster.\n" + "".join(patterns)

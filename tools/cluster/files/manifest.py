@@ -35,6 +35,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import DATA_FILE
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.files.peer_file import SETTINGS_FORMAT, read_versioned_toml, update_from_manifest
 from shardkv.tools.cluster.files.setting_table import (
     CLUSTER_ID_BYTES,
@@ -163,7 +164,7 @@ class Manifest(Tuning):
         """Return the settings of one peer, whose data is in `folder`. Raises `SettingsError` if a token is missing."""
         if self.secret is None or self.token is None or not self.token_is_own:
             missing = SECRET_FILE if self.secret is None else TOKEN_FILE
-            why = "cannot be read: run this as its owner" if (folder / missing).exists() else "is missing: put it back"
+            why = "cannot be read: run this as its owner" if exists(folder / missing) else "is missing: put it back"
             raise SettingsError(f"{folder / missing} {why}, the peers can't do without")
         group = self.groups[gid]
         peers = {number: parse_address(text) for number, text in group.address_by_peer.items()}
@@ -220,7 +221,7 @@ def new_cluster_id() -> bytes:
 def read_manifest(folder: Path) -> Manifest | None:
     """Read the manifest of the cluster in `folder`, or return None if there is none. Raises `SettingsError`."""
     path = folder / MANIFEST_FILE
-    if not path.exists() and not (folder / MIGRATION_WORK_DIR_NAME).exists():
+    if not exists(path) and not exists(folder / MIGRATION_WORK_DIR_NAME):
         for directory in (folder.absolute(), *sorted(folder.glob(PEER_NAME_GLOB))):
             if is_old_peer(directory):  # imported, or gathered without the settings
                 raise SettingsError(upgrade_advice(directory))
@@ -323,7 +324,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     }
     if max(manifest.groups, default=0) > MAX_GID:
         raise SettingsError(f"group {max(manifest.groups)}: the number of a group is at most {MAX_GID}")
-    is_new = not (folder / MANIFEST_FILE).exists()
+    is_new = not exists(folder / MANIFEST_FILE)
     if is_new:
         refuse_store_or_peer_directory(folder)
     file = TomlEdit(folder / MANIFEST_FILE, values)

@@ -28,6 +28,7 @@ from shardkv.store.directory import (
 )
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
+from shardkv.store.presence import exists, is_dir, is_symlink
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster.files.claim import REPLACED_DATA_SUBFOLDER, REPLACED_PEER_SUFFIX
 from shardkv.tools.common.failure import warn
@@ -54,9 +55,9 @@ def refuse_foreign_directory(settings: PeerSettings) -> None:
     """Raise `CannotOpen` if the peer's directory is a link to nothing, or has the data of a store or of another
     peer."""
     directory = settings.directory
-    if directory.is_symlink() and not directory.exists():
+    if is_symlink(directory) and not exists(directory):
         raise CannotOpen(f"{directory} is a link to {directory.readlink()}, which is not there: is its disk mounted?")
-    if directory.exists() and not directory.is_dir():
+    if exists(directory) and not is_dir(directory):
         raise CannotOpen(f"{directory} is a file, not the directory of a peer")
     stamps = [stamp for kind in ("log", "state") if (stamp := _read_stamp(directory / kind)) is not None]
     own = (settings.cluster, settings.gid, settings.peer)
@@ -72,7 +73,7 @@ def refuse_foreign_directory(settings: PeerSettings) -> None:
 def has_no_peer_data(directory: Path) -> bool:
     """Return whether `directory` holds no peer data: it is missing, or has only what a new file system has and an
     unfinished log/."""
-    return not directory.exists() or set(list_non_ignored_names(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
+    return not exists(directory) or set(list_non_ignored_names(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
 
 
 @contextmanager
@@ -91,12 +92,12 @@ def require_database(settings: PeerSettings) -> None:
     """Raise `CannotOpen`, listing the directory's contents, if the peer's database is missing. Call this only for a
     directory that is not empty."""
     directory, database = settings.directory, "state" if settings.is_kvsrv else "log"
-    if not (directory / database).is_dir():
+    if not is_dir(directory / database):
         names = [
             "files in lost+found" if name == "lost+found" else repr(name) for name in list_non_ignored_names(directory)
         ]
         listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
-        has_keys = settings.gid and (directory / "state" / DATA_FILE).exists()
+        has_keys = settings.gid and exists(directory / "state" / DATA_FILE)
         keep = f"{read_remaining_keys_advice(directory)}. " if has_keys else ""
         raise CannotOpen(
             f"{directory / database}/ does not exist, but {directory} is not empty: it has {listed}. Put the peer's data "
@@ -136,7 +137,7 @@ def refuse_new_peer_with_data(settings: PeerSettings) -> None:
     own = read_disk_incarnation(settings)
     if own is not None and abs(own - settings.incarnation) >= MAX_INCARNATION_DISTANCE:
         raise CannotOpen(_incarnation_mismatch_text(settings, own))
-    if (settings.directory / "log").exists():
+    if exists(settings.directory / "log"):
         raise CannotOpen(f"{settings.directory} exists already: start the peer without --new")
 
 
@@ -155,7 +156,7 @@ def _incarnation_mismatch_text(settings: PeerSettings, own: int) -> str:
 def _read_stamp(database: Path) -> Stamp | None:
     """Return the stamp of `database`, or None if the database is missing or damaged."""
     with suppress(StoreError, OSError):
-        if database.is_dir():
+        if is_dir(database):
             with closing(LmdbEngine.open_readonly(database, ("meta",), lock=False)) as engine, engine.read() as txn:
                 return read_stamp(txn, str(database))
     return None
@@ -164,12 +165,12 @@ def _read_stamp(database: Path) -> Stamp | None:
 def set_aside_path(directory: Path) -> Path:
     """Return where `set_aside` keeps the old data: next to `directory`, or inside it if the directory itself must stay.
     Raises `CannotOpen` if anything other than older peer data is already there."""
-    stays = directory.is_symlink() or is_mount_point(directory) or not _has_only_peer_owned_paths(directory)
+    stays = is_symlink(directory) or is_mount_point(directory) or not _has_only_peer_owned_paths(directory)
     stays = stays or not os.access(directory.parent, os.W_OK)
-    if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
+    if not stays and os.geteuid() == 0 and exists(directory):  # a new directory would have another owner
         stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)
     place = directory / REPLACED_DATA_SUBFOLDER if stays else directory.with_name(directory.name + REPLACED_PEER_SUFFIX)
-    if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _has_only_peer_owned_paths(place)):
+    if os.path.lexists(place) and (is_symlink(place) or not is_dir(place) or not _has_only_peer_owned_paths(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
     return place
 
@@ -197,7 +198,7 @@ def set_aside(directory: Path) -> None:
 def rotate_old_copies(place: Path) -> None:
     """Free the path `place` for newer data by renaming NAME.replaced to NAME.1.replaced, NAME.2.replaced and so on.
     Then warn about each such copy."""
-    if not place.exists():
+    if not exists(place):
         return
     name, dot, ending = place.name.rpartition(".")
     pattern = re.compile(rf"{re.escape(name + dot)}([0-9]+)\.{ending}")
@@ -211,7 +212,7 @@ def rotate_old_copies(place: Path) -> None:
 
 
 def _peer_owned_paths(directory: Path) -> list[Path]:
-    entries = sorted(directory.iterdir()) if directory.exists() else []
+    entries = sorted(directory.iterdir()) if exists(directory) else []
     named = [
         entry
         for name in PEER_DIRECTORY_ENTRIES
@@ -222,4 +223,4 @@ def _peer_owned_paths(directory: Path) -> list[Path]:
 
 
 def _has_only_peer_owned_paths(directory: Path) -> bool:
-    return not directory.exists() or len(_peer_owned_paths(directory)) == len(list(directory.iterdir()))
+    return not exists(directory) or len(_peer_owned_paths(directory)) == len(list(directory.iterdir()))

@@ -13,6 +13,7 @@ from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, is_old_settings, 
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, settings_file
 from shardkv.raftlog.net.address import Address, address_text, is_loopback
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.files.setting_table import (
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
@@ -39,7 +40,7 @@ OVERRIDABLE_KEYS = tuple(row.key for row in SETTINGS_BY_FILE_KIND[FileKind.PEER]
 def read_versioned_toml(path: Path, newest: int) -> TomlTable:
     """Read a peer's file or `cluster.toml`. Raises `SettingsError` if its format is above `newest` or from the first
     release, or if an upgrade of its folder is unfinished."""
-    if (path.parent / MIGRATION_WORK_DIR_NAME).exists():
+    if exists(path.parent / MIGRATION_WORK_DIR_NAME):
         from shardkv.shell import command  # `get` and `put` load this module
 
         raise SettingsError(
@@ -141,7 +142,7 @@ def write_peer_settings(folder: Path, settings: PeerSettings, base: Path) -> Non
     the owner may read the file, because it holds the cluster's secret. `base` is the folder in which the file will be
     used. Raises `SettingsError` if the file that is there has a mistake."""
     path = settings_file(folder, settings.name)
-    if not path.exists():
+    if not exists(path):
         write_durably(path, settings_text(settings, base), secret=True)
         return
     old = read_settings(path)
@@ -159,7 +160,7 @@ def update_from_manifest(path: Path, settings: PeerSettings, overrule: Container
     """Bring a peer's file up to date with `settings`, which come from the manifest. See `Manifest.write_settings`."""
     base = path.parent.resolve()
     wanted = _toml_values(settings, base)
-    is_new = not path.exists()
+    is_new = not exists(path)
     before = wanted if is_new else _toml_values(_read_settings_of_same_peer(path, settings, local=local), base)
     file, replaced = TomlEdit(path, wanted), []
     for key in dict.fromkeys((*wanted, *OVERRIDABLE_KEYS)):

@@ -18,6 +18,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, parse_address
 from shardkv.store.directory import list_non_ignored_names
+from shardkv.store.presence import exists, is_dir
 from shardkv.tools.cluster.files.peer_file import build_peer_settings
 from shardkv.tools.cluster.files.setting_table import (
     BOOLEAN_KIND,
@@ -114,7 +115,7 @@ def _refuse_or_warn_of_quotes(found: _OptionTable, directory: Path) -> str:
     there. Then return a warning. `docker run --env-file` keeps quotes, so the path is relative and misses the volume."""
     why = f"begins with a quote, which counts as part of the path, so it means {directory}"
     with as_settings_errors(directory):
-        has_data = directory.is_dir() and bool(list_non_ignored_names(directory))
+        has_data = is_dir(directory) and bool(list_non_ignored_names(directory))
     if not has_data:
         raise found.key_error("data", f"{why}: remove the quotes")
     return str(found.key_error("data", f"{why}: stop the peer, move its data where you meant, and remove the quotes"))
@@ -176,7 +177,7 @@ def _first_incarnation(values: Mapping[str, Any], peer: int) -> int:
 
 def _read_token_file(path: Path, most: int) -> list[Token]:
     with as_settings_errors(path):
-        if path.name == "-" and not path.exists():
+        if path.name == "-" and not exists(path):
             raise ValueError("there is no such file, and standard input cannot be used here")
         lines = read_text(path, MAX_TOKEN_FILE_BYTES).split()
         if not 1 <= len(lines) <= most:

@@ -14,6 +14,7 @@ from shardkv.places import peer_name
 from shardkv.raftlog.storage import LOG_TABLES, level_of_format_version, read_entries, read_hard_state, read_log_base
 from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import is_dir
 from shardkv.store.stamp import Stamp, read_stamp
 
 
@@ -47,7 +48,7 @@ def is_log_compacted(directory: Path) -> bool:
 def _read_stamps(directory: Path) -> Iterator[Stamp]:
     """Yield the stamp of log/, if there is one, and then the stamp of state/."""
     refuse_old_peer(directory)
-    for kind in ("log", "state") if (directory / "log").is_dir() else ("state",):
+    for kind in ("log", "state") if is_dir(directory / "log") else ("state",):
         with _read_txn(directory / kind, ("meta",)) as txn:
             stamp = read_stamp(txn, str(directory / kind))
         yield stamp

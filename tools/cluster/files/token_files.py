@@ -10,6 +10,7 @@ from pathlib import Path
 
 from shardkv.places import CA_FILE, SECRET_FILE, TOKEN_FILE
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.files.toml_file import (
     SettingsError,
     as_settings_errors,
@@ -94,13 +95,13 @@ def release_shared_token(holder: object) -> None:
 
 def path_if_exists(folder: Path, name: str) -> Path | None:
     """Return the absolute path of the file `name` in `folder`, or None if it does not exist."""
-    return folder.resolve() / name if (folder / name).exists() else None
+    return folder.resolve() / name if exists(folder / name) else None
 
 
 def read_token(path: Path, ca: str | None = None) -> Token | None:
     """Read the token from a file in a cluster's directory, or return None if the file does not exist. During a rotation
     the secret's file has two tokens, and the first is returned. Raises `SettingsError`."""
-    if not path.exists():
+    if not exists(path):
         return None
     with as_settings_errors(path):
         text = read_text(path, MAX_TOKEN_FILE_BYTES)
@@ -141,7 +142,7 @@ def read_tokens(folder: Path) -> tuple[Token | None, Token | None, bool]:
 
 def write_tokens(folder: Path, secret: Token | None, token: Token | None) -> None:
     """Store the cluster's secret and the operator's token, each unless its file exists already."""
-    if secret is not None and not (folder / SECRET_FILE).exists():
+    if secret is not None and not exists(folder / SECRET_FILE):
         write_durably(folder / SECRET_FILE, secret.text + "\n", secret=True)
-    if token is not None and not (folder / TOKEN_FILE).exists():
+    if token is not None and not exists(folder / TOKEN_FILE):
         write_durably(folder / TOKEN_FILE, token.text + "\n", secret=True)

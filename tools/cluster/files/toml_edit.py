@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.files.toml_file import (
     SettingsError,
     as_settings_errors,
@@ -25,7 +26,7 @@ class TomlEdit:
 
     def __init__(self, path: Path, new: Mapping[str, Any] | None = None) -> None:
         self._path = path
-        self._changed = new is not None and not path.exists()
+        self._changed = new is not None and not exists(path)
         with as_settings_errors(path):
             self._text = toml_text(new or {}) if self._changed else read_text(path, MAX_TOML_FILE_BYTES)
             self.values = parse_toml(self._text)

@@ -25,6 +25,7 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied
 from shardkv.shell import command
 from shardkv.store.directory import sync_directory
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, explain_outcome_on_interrupt
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.cluster.files.peer_directory import (
@@ -130,7 +131,7 @@ def _archive_peer_files(folder: Path, name: str) -> None:
     """Rename a removed peer's directory to NAME.removed, and delete its settings file. The directory stays if the peer
     is running or the rename fails. The file goes last, because the next command finishes this job as long as it exists.
     """
-    if (folder / name).exists() and not PeerProcess(name, folder).is_running():
+    if exists(folder / name) and not PeerProcess(name, folder).is_running():
         with suppress(OSError):  # a mount point stays where it is
             rotate_old_copies(folder / (name + REMOVED_PEER_SUFFIX))
             (folder / name).rename(folder / (name + REMOVED_PEER_SUFFIX))
@@ -203,7 +204,7 @@ async def _is_running_without_settings_file(change: _MemberAndFileChange, addres
         if status := (
             await peer_statuses(change.remote.rpc, {address: address}, FIND_MEMBERS_TIMEOUT_S, empty=empty)
         ).get(address):
-            return status["name"] == change.name and not settings_file(change.cluster.folder, change.name).exists()
+            return status["name"] == change.name and not exists(settings_file(change.cluster.folder, change.name))
     if (one := empty.get(address)) is not None and (name := peer_name(one.gid, one.peer)) != change.name:
         raise WrongCall(f"the peer at {address} is {name}, not {change.name}: {one.why}")
     return one is not None
@@ -248,7 +249,7 @@ async def _add_local_peer(change: _MemberAndFileChange, found: GroupMembers, add
 
 
 def _has_data_of_own_incarnation(settings: PeerSettings) -> bool:
-    return (settings.directory / "log").exists() and read_disk_incarnation(settings) == settings.incarnation
+    return exists(settings.directory / "log") and read_disk_incarnation(settings) == settings.incarnation
 
 
 # --- remove ----------------------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from shardkv.peer.first_format import old_directory_advice
 from shardkv.places import settings_file
 from shardkv.raftlog.types import FIRST_LEVEL, HIGHEST_LEVEL
 from shardkv.store.engine import FormatMismatch
+from shardkv.store.presence import exists
 from shardkv.tools.cluster.files.settings import Manifest, read_settings
 from shardkv.tools.cluster.files.stored_level import committed_level
 from shardkv.tools.cluster.processes import has_data
@@ -123,7 +124,7 @@ def _level_of_peer(folder: Path, cluster: bytes, name: str) -> _PeerLevel:
     """Return the feature level of the peer `name` from its data, which is looked for where its settings point and then
     in `folder`. If there is no data, use the level in its settings."""
     file, directories, level = settings_file(folder, name), [folder / name], FIRST_LEVEL
-    if file.exists():
+    if exists(file):
         settings = read_settings(file)
         if old := old_directory_advice(file, name, settings.directory):
             raise FormatMismatch(old)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from shardkv.places import parse_peer_name
 from shardkv.shell import command
+from shardkv.store.presence import is_dir
 from shardkv.tools.common.words import join_words
 from shardkv.tools.inspect.cluster.discovery import (
     canonical_peer_path,
@@ -26,7 +27,7 @@ REBUILD_COMMAND = "`shardkv ctrl rebuild --dir DIR`"
 
 def replace_disk_command(disk: InspectedDisk) -> str:
     """Return the command that gives a peer a new disk."""
-    if disk.owner is not None and not disk.place.is_dir():
+    if disk.owner is not None and not is_dir(disk.place):
         return f"`{command('shardkv peer replace', disk.owner.name, dir='DIR')}`"
     place = canonical_peer_path(disk.place)
     return replace_disk_command_text(

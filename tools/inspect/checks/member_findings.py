@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, parse_peer_name, peer_name
+from shardkv.store.presence import is_dir
 from shardkv.tools.cluster.remote.unfinished import gid_from_peer_name
 from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.advice import MOVED_BY_HAND_CAUSE, lost_disk_advice, replace_disk_command
@@ -95,7 +96,7 @@ def replaced_disk(
 def lost_disk(path: Path, name: str, group: ReplicaGroup | None, size: int, *, whole: bool) -> Finding:
     """Report the empty or missing directory of the voter `name`. `size` is the group's number of voters, or 0 if that
     is unknown. `whole` says whether the directory belongs in a folder that holds a whole cluster."""
-    text = f"the directory of {name} is {'empty' if path.is_dir() else 'missing'}"
+    text = f"the directory of {name} is {'empty' if is_dir(path) else 'missing'}"
     left = [] if group is None else group.intact_voters
     voters = f" has {pluralize(size, 'voter')}" if size else ""
     evidence = f"group {gid_from_peer_name(name)}{voters}; intact: {join_words(left) or 'no peer'}"

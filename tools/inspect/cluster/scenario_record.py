@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
 from shardkv.places import parse_peer_name
+from shardkv.store.presence import is_file
 from shardkv.tools.common.client_calls import RecordedCalls
 from shardkv.tools.common.failed_test import FailedTest, Step
 from shardkv.user_files import read_text
@@ -88,7 +89,7 @@ def read_record(folder: Path) -> ScenarioRecord | None:
     file = folder / RECORD_FILE
     try:
         # To open a pipe of that name would block.
-        return _read_file(file.absolute(), file.stat().st_mtime_ns) if file.is_file() else None
+        return _read_file(file.absolute(), file.stat().st_mtime_ns) if is_file(file) else None
     except OSError:
         return None
 

@@ -46,6 +46,7 @@ from shardkv.store.directory import (
 )
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
+from shardkv.store.presence import exists, is_dir, is_symlink
 from shardkv.store.stamp import BASE_FORMAT_VERSION, FORMAT_VERSION, STAMP_KEY, Stamp
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, file_has_magic, too_new_error
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
@@ -260,7 +261,7 @@ def create_directory_atomically(
 
 def check_path_unused(path: Path) -> None:
     """Raise `CannotOpen` if something has this name."""
-    if path.exists() or path.is_symlink():
+    if exists(path) or is_symlink(path):
         raise CannotOpen(f"{path} exists already: nothing is overwritten")
 
 
@@ -583,7 +584,7 @@ def _manifest_after_import_check(file: Path, manifest: Manifest, stamp: Stamp, m
     """
     peers = {gid: [made.parent / name for name in manifest.names(gid)] for gid in manifest.groups}
     # The manifest also names members that are not imported yet. The new peer still has its temporary name.
-    there = {gid: [path for path in paths if (path / "state").is_dir()] for gid, paths in peers.items()}
+    there = {gid: [path for path in paths if is_dir(path / "state")] for gid, paths in peers.items()}
     there[stamp.gid].append(made)
     fit = compare_imported_peers(there)
     if fit.why:
@@ -613,7 +614,7 @@ def _manifest_with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: 
     known = {
         member: incarnation
         for member, incarnation in known.items()
-        if not members.has_removed(member) or (folder / peer_name(gid, member)).exists()
+        if not members.has_removed(member) or exists(folder / peer_name(gid, member))
     }
     # Whatever the others say, the manifest must match this disk's stamp.
     known[number] = peer.stamp.incarnation

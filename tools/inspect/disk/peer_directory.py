@@ -43,6 +43,7 @@ from shardkv.store.data_file import (
 from shardkv.store.directory import DATA_FILE, LOCK_FILE
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import exists, is_dir, is_file
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.reader_failures import is_resource_error
 from shardkv.tools.inspect.stopped_peer_guard import active_guard_for, guard_against_start
@@ -80,8 +81,8 @@ def lmdb_paths_by_kind(directory: Path) -> dict[str, Path]:
 
 def _environment_paths(directory: Path) -> dict[str, Path]:
     """Return what `lmdb_paths_by_kind` returns, without checking that the paths exist."""
-    if not directory.is_dir():
-        if not directory.exists():
+    if not is_dir(directory):
+        if not exists(directory):
             raise NothingToRead(f"{directory} does not exist")
         raise NothingToRead(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
     # Without this right, nothing in the directory can be looked up.
@@ -89,7 +90,7 @@ def _environment_paths(directory: Path) -> dict[str, Path]:
         raise NothingToRead(f"this user may not read {directory}")
     # If a running peer's files were deleted, its disk may be a copy that it has rescued into this directory.
     disk = find_disk(directory)
-    present = [kind for kind, path in disk.databases.items() if path.is_dir()]
+    present = [kind for kind, path in disk.databases.items() if is_dir(path)]
     # A directory with a state/ of its own is read as a peer, whatever else it contains.
     if "state" not in present and (peers := peer_directories(directory)):
         raise NothingToRead(
@@ -111,11 +112,11 @@ def _environment_paths(directory: Path) -> dict[str, Path]:
 
 def _check_exists(path: Path) -> None:
     file = path / DATA_FILE
-    if not path.is_dir():
+    if not is_dir(path):
         # The verdict must tell a peer that has lost its log from a kvsrv, which never had one.
         raise (LogMissing if path.name == "log" else NothingToRead)(f"{path.parent}: {path.name}/ is missing")
     # In a directory that this user may not enter, the file may well exist.
-    if os.access(path, os.X_OK) and not file.is_file():
+    if os.access(path, os.X_OK) and not is_file(file):
         raise NothingToRead(f"{path} is empty: {DATA_FILE} is missing")
     if not os.access(file, os.R_OK):
         raise NothingToRead(f"this user may not read {file}")
@@ -127,7 +128,7 @@ def _check_lock_writable(path: Path) -> None:
     On a read-only file system, LMDB would silently go on without its table of readers.
     """
     # LMDB creates the file if it is missing.
-    if not os.access(path / LOCK_FILE if (path / LOCK_FILE).exists() else path, os.W_OK):
+    if not os.access(path / LOCK_FILE if exists(path / LOCK_FILE) else path, os.W_OK):
         raise NothingToRead(
             f"{path.parent} belongs to a running peer, and this user may not write {path.name}/{LOCK_FILE}: "
             "give the peer's address instead"

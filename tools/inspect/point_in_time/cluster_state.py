@@ -21,6 +21,7 @@ from typing import IO, NamedTuple
 from shardkv.ctrler.record_table import carried_records
 from shardkv.machine.versioned import decode_row
 from shardkv.store.engine import FormatMismatch
+from shardkv.store.presence import exists
 from shardkv.tools.backup.file import Header, is_backup, open_backup
 from shardkv.tools.backup.frames import BadFile
 from shardkv.tools.backup.runs import default_temp_folder
@@ -146,7 +147,7 @@ class _ClusterQuery:
         for path in paths:
             if is_address(path):
                 fail(f"{path} is an address, but a point in time is read from peers' directories", EXIT_USAGE)
-            if not path.exists():
+            if not exists(path):
                 fail(f"{path} does not exist", EXIT_UNREACHABLE)
         self._available = AvailableDisks(discover_peers(paths))
         self._available.refuse_custom_machine()

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.shell import command
+from shardkv.store.presence import is_dir, is_file
 from shardkv.tools.common.client_calls import CallEffects
 from shardkv.tools.common.failure_page import page_with_failure, step_cards
 from shardkv.tools.common.page import Grid, Note, Page
@@ -104,7 +105,7 @@ class VerdictWithMassWrites:
         # A test's message and code may quote values.
         if record is None and len(self._paths) == 1 and not redact:
             record = read_record(self._paths[0])
-            if record is None and (self._paths[0] / RECORD_FILE).is_file():
+            if record is None and is_file(self._paths[0] / RECORD_FILE):
                 why = f"cannot be read, is invalid or is larger than {MAX_RECORD_FILE_BYTES >> 20} MiB"
                 self.limits.append(f"{RECORD_FILE} {why}, so the page lacks the test's steps, faults and calls.")
         events = timeline_events(self._traces, self._old)
@@ -216,7 +217,7 @@ def _incident_headline(incidents: Sequence[Incident], *, is_complete: bool) -> s
 def _paths_for_suggested_commands(places: Sequence[Path]) -> list[Path]:
     """Return the paths to put into suggested commands for `places`: their common parent or grandparent if they are
     several directories that have one, and otherwise the places themselves."""
-    if len(places) > 1 and all(place.is_dir() for place in places):
+    if len(places) > 1 and all(is_dir(place) for place in places):
         for depth in (0, 1):  # a cluster's directory has the peers, or a folder for each machine
             if len(folders := {(place.parent, place.parent.parent)[depth] for place in places}) == 1:
                 return list(folders)

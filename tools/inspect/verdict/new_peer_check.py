@@ -12,6 +12,7 @@ from pathlib import Path
 
 from shardkv.places import parse_peer_name
 from shardkv.store.directory import OWNER_FILE, list_non_ignored_names
+from shardkv.store.presence import exists
 from shardkv.tools.inspect.checks import member_findings
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.inspect.checks.replica_group import PeerLog, ReplicaGroup
@@ -25,7 +26,7 @@ def excuse_if_maybe_new(fault: Finding, groups: Mapping[int, ReplicaGroup], know
     """Return an unchecked finding if the peer whose files `fault` misses may never have had any, or else `fault`."""
     path = Path(fault.place)
     try:
-        names = list_non_ignored_names(path) if path.exists() else []
+        names = list_non_ignored_names(path) if exists(path) else []
     except OSError:
         return fault
     maybe_new = member_findings.maybe_new_disk(path, names)
@@ -61,7 +62,7 @@ def _has_had_disk(
     if was_created(path) or any(_shows_disk_of(peer, log) for log in other_logs):
         return True
     # Without the directory, only the new disks of its group can hint at a creation.
-    if not path.exists() and not group.logs:
+    if not exists(path) and not group.logs:
         return True
     # Its group may have served without it, if it is joining. But only the files of a creation suggest so.
     size = _size_if_in_service(gid, groups, known)

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from shardkv.places import parse_peer_name
 from shardkv.raftlog.types import LOWEST_SERVED_LEVEL
+from shardkv.store.presence import is_dir
 from shardkv.tools.cluster.remote.unfinished import (
     ClusterSituation,
     gid_from_peer_name,
@@ -106,7 +107,7 @@ def _situation_from_disks(
         blocking=blocking,
         running=frozenset(owner.name for _, owner in _running_disks(usable)),
         # The other places are addresses of running peers.
-        on_disk={owner.name: disk.place for disk, owner in usable if disk.place.is_dir()},
+        on_disk={owner.name: disk.place for disk, owner in usable if is_dir(disk.place)},
     )
 
 

@@ -1,0 +1,45 @@
+"""Tests for the presence of files that tell "it is not there" from "it cannot be looked at".
+
+`Path.exists` and its relatives return False for every `OSError`. With them, a failing disk or a missing permission
+would pass for a missing database, marker or settings file. The functions here raise that error instead.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from pathlib import Path
+
+_ABSENCE_ERRORS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+
+
+def _mode(path: Path, *, follow_symlinks: bool = True) -> int:
+    """Return the mode of `path`, or 0 if nothing is there."""
+    try:
+        return path.stat(follow_symlinks=follow_symlinks).st_mode
+    except OSError as error:
+        if error.errno in _ABSENCE_ERRORS:
+            return 0
+        raise
+    except ValueError:  # no file can have this name
+        return 0
+
+
+def exists(path: Path) -> bool:
+    """Return whether something is at `path`, following links. Raises `OSError` if that is unknown."""
+    return bool(_mode(path))
+
+
+def is_dir(path: Path) -> bool:
+    """Return whether `path` is a directory, or a link to one. Raises `OSError` if that is unknown."""
+    return stat.S_ISDIR(_mode(path))
+
+
+def is_file(path: Path) -> bool:
+    """Return whether `path` is a regular file, or a link to one. Raises `OSError` if that is unknown."""
+    return stat.S_ISREG(_mode(path))
+
+
+def is_symlink(path: Path) -> bool:
+    """Return whether `path` is a symbolic link. Raises `OSError` if that is unknown."""
+    return stat.S_ISLNK(_mode(path, follow_symlinks=False))
