@@ -247,7 +247,9 @@ def _install_migrated_data(folder: Path) -> list[str]:
     work = folder / MIGRATION_WORK_DIR_NAME
     ignore_in_git(folder)
     (work / "new" / GITIGNORE_FILE).unlink(missing_ok=True)  # it would replace the user's
-    _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == MANIFEST_FILE, is_file(path))), folder)
+    # Not `glob`, which takes a folder that cannot be read for an empty one.
+    migrated = (work / "new").iterdir() if exists(work / "new") else ()
+    _move(sorted(migrated, key=lambda path: (path.name == MANIFEST_FILE, is_file(path))), folder)
     lines = (work / "result").read_text(encoding="utf-8").splitlines()
     shutil.rmtree(work)
     sync_directory(folder)

@@ -145,7 +145,7 @@ def check_seed(seed: int) -> Counter:
         for start, end in spans:
             history.check(min(max(rng.randint(start, end), history.began), history.ended))
         at, state = history.last
-        if not back_up_disks([history.folder], folder / "backup", at)[1]:
+        if not back_up_disks([history.folder], folder / "backup", at, accept_loss=True)[1]:
             saved = disks.cluster_state(folder / "backup")
             assert (saved.values, saved.expires_ms) == (state.values, state.expires_ms)
             counts["backups"] += 1

@@ -123,7 +123,7 @@ def test_a_backup_from_disks_names_the_file_unless_a_majority_is_intact(tmp_path
         write_directories(cluster._raft_groups(), folder)
 
     simulate(body)
-    _, alone = back_up_disks([folder / "server-0-0", folder / name], tmp_path / "alone.backup", None)
+    _, alone = back_up_disks([folder / "server-0-0", folder / name], tmp_path / "alone.backup", None, accept_loss=True)
     _, together = back_up_disks([folder], tmp_path / "together.backup", None)
     assert str(folder / name / "cut-entries.1") in " ".join(alone)
     assert "cut-entries" not in " ".join(together)
