@@ -588,6 +588,14 @@ def test_what_cannot_be_simulated_is_refused_in_one_line(act, text):
         run(act)
 
 
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("new_loop", [asyncio.EventLoop, asyncio.new_event_loop])
+def test_a_loop_of_the_program_is_refused_on_any_host(new_loop, backend):
+    with pytest.raises(NotSimulated, match=r'a second event loop .* backend="asyncio"'):
+        run(new_loop, backend=backend)
+    new_loop().close()
+
+
 def test_asyncio_run_is_refused_on_a_trio_host_too_and_works_after_the_world():
     def with_a_fallback():
         asyncio.Runner().close()

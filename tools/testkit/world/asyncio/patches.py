@@ -102,6 +102,15 @@ def _refuse_other_loop(what: str, /, *args: object, **options: object) -> NoRetu
     raise refuse(what, USE_HOST_LOOP_HINT)
 
 
+def _init_real_loop(loop: Any, *args: Any, real: Any = asyncio.EventLoop.__init__, **options: Any) -> None:
+    """Refuse one of asyncio's own loops on a host, because it could not wait for simulated sockets."""
+    __tracebackhide__ = True
+    if host_or_none() is not None:
+        loop._closed = True  # its finalizer reads this
+        _refuse_other_loop("a second event loop")
+    real(loop, *args, **options)
+
+
 def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.as_completed) -> Any:
     """Call `asyncio.as_completed`, but start the coroutines in an order chosen by the seed instead of by their
     addresses."""
@@ -163,9 +172,9 @@ patch_class_attribute(
     "__init__",
     _dispatch_by_backend(asyncio.Runner.__init__, partial(_refuse_other_loop, "asyncio.run() or a Runner")),
 )
+patch_class_attribute(asyncio.EventLoop, "__init__", _init_real_loop)
 patch_class_attribute(logging.Logger, "handle", _record_logged_error)
 _patch_on_asyncio(asyncio.as_completed, _as_completed)
-_patch_on_asyncio(asyncio.new_event_loop, partial(_refuse_other_loop, "a second event loop"))
 _patch_on_asyncio(asyncio.get_event_loop, asyncio.get_running_loop)  # a simulated thread is not the main one
 # uvicorn would take Ctrl-C from pytest.
 _patch_on_asyncio(signal.signal, lambda number, handler: signal.getsignal(number))
