@@ -17,11 +17,19 @@ PROGRAM = """
 {statement}
 lazy import not_installed
 
+ON_WINDOWS = False
+
 async def order():
     {orders}.append(1)
 
 async def look(returned: OnlyForTypeCheckers = False):
     assert len({orders}) >= 0 or not_installed.count()
+
+def orders():
+    return {orders}
+
+async def on_windows():
+    return ON_WINDOWS and {orders}
 
 async def annotate():
     def size(orders: {orders}):
@@ -30,11 +38,12 @@ async def annotate():
 
 
 @contextmanager
-def lazy_program(folder: Path, statement: str) -> Iterator[ModuleType]:
-    """Write the program into `folder` and import it. Its list `ORDERS` is not imported yet."""
+def lazy_program(folder: Path, statement: str, state: str = "ORDERS = []") -> Iterator[ModuleType]:
+    """Write the program into `folder` and import it. The module of `ORDERS`, whose text is `state`, is not
+    imported yet."""
     (folder / "lazy_shop").mkdir()
     (folder / "lazy_shop/__init__.py").touch()
-    (folder / "lazy_shop/state.py").write_text("ORDERS = []")
+    (folder / "lazy_shop/state.py").write_text(state)
     (folder / "lazy_main.py").write_text(PROGRAM.format(statement=statement, orders=LAZY_IMPORTS[statement]))
     sys.path.insert(0, str(folder))
     try:

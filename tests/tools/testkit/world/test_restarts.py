@@ -360,6 +360,12 @@ def test_a_lazy_import_that_only_an_annotation_names_stays_lazy(tmp_path) -> Non
         assert "lazy_shop" not in sys.modules
 
 
+@pytest.mark.parametrize("statement", LAZY_IMPORTS)
+def test_a_lazy_import_that_is_never_reached_may_be_one_that_exits(statement, tmp_path) -> None:
+    with lazy_program(tmp_path, statement, "raise SystemExit('needs Windows')") as program:
+        assert files_after_restart(program.on_windows) == {}
+
+
 def test_a_list_in_a_frozendict_is_state() -> None:
     async def program():
         FROZEN["orders"].append(1)
