@@ -85,6 +85,8 @@ class RecordedRun:
     injector: Injector | None
     changed: list[int] = field(default_factory=list)
     """The variables that the check uses and this run has changed, as indexes into `InheritedState.variables`."""
+    filled: list[str] = field(default_factory=list)
+    """The variables behind the check's lazy imports that are filled after this run, by name."""
     times: dict[str, tuple[int, int]] = field(default_factory=dict)
     """The access and modification times of the files after `setup`, by path."""
     gaps: set[str] = field(default_factory=set)
@@ -145,6 +147,7 @@ class CrashTest:
         )
         self._written, self._opened, self._exits = set[str](), set[str](), set[str]()
         self._changed_by_checks, self._checks, self._has_looked = set[int](), 0, False
+        self._empty_in_check = set[str]()
 
     # --- in the forks
     # ----------------------------------------------------------------------------------------------------
@@ -154,9 +157,9 @@ class CrashTest:
     ) -> list[object]:
         """Run `setup` and the action, or else the recovery, depending on `who`. This is called inside the fork.
 
-        Return six items: which of the check's variables the run has changed, what it raised after a fault, what could
-        not be tested, the times of the files after `setup`, remarks on the buffered writes that were not tried, and
-        whether `setup` has left a child process.
+        Return seven items: which of the check's variables the run has changed, what it raised after a fault, what could
+        not be tested, the times of the files after `setup`, remarks on the buffered writes that were not tried,
+        whether `setup` has left a child process, and which variables behind the check's lazy imports are filled.
         """
         self._inherited.clear_caches()
         function, changed, times = partial(call_user_function, self.runner, self.recover or self.action), [], {}
@@ -178,7 +181,7 @@ class CrashTest:
             start_marking_source_lines(
                 handle.trace, handle.marks.fileno(), lambda text: handle.mark(SOURCE_LINE_MARK + text)
             )
-        raised, gaps = "", list[str]()
+        raised, gaps, filled = "", list[str](), list[str]()
         if injector:
             raised = injector.run(function, self.runner)
         else:
@@ -187,14 +190,15 @@ class CrashTest:
             if not raised:
                 handle.mark(RETURNED_MARK)
             changed += self._inherited.changed(self._inherited.initial_fingerprints)
+            filled = [] if injector and injector.fault else self._inherited.lazily_imported(filled=True)
             gaps += ["what threads do after the action returns (join them in it)"] if has_busy_threads() else []
-        return [changed, raised, gaps, times, injector.coverage_gaps() if injector else [], has_server]
+        return [changed, raised, gaps, times, injector.coverage_gaps() if injector else [], has_server, filled]
 
-    def _check(self, promised: AcknowledgedProgress, values: list[object]) -> list[int | str]:
+    def _check(self, promised: AcknowledgedProgress, values: list[object]) -> list[object]:
         """Run the user's recovery, if any, and then the check. This is called inside the fork.
 
-        Return the indexes of the variables that the check has changed, followed by a doubt if `sys.exit(0)` has cut
-        it short.
+        Return three lists: the indexes of the variables that the check has changed, a doubt if `sys.exit(0)` has cut
+        it short, and for the first check, the variables behind its lazy imports that are empty.
         """
         self._inherited.clear_caches()
         if self.recover:
@@ -206,7 +210,8 @@ class CrashTest:
         if not isinstance(result, bool | CleanExit | None):
             raise Misuse(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
         doubts = [result.doubt] if isinstance(result, CleanExit) and result.doubt else []
-        return [*self._inherited.changed(was), *doubts]
+        changed = self._inherited.changed(was)
+        return [changed, doubts, self._inherited.lazily_imported(filled=False) if self._checks == 1 else []]
 
     # --- in the test
     # -----------------------------------------------------------------------------------------------------
@@ -231,7 +236,7 @@ class CrashTest:
             what = "the check does not take the values" if run.values else "the action acknowledged nothing"
             self._warn_or_refuse(f"{what}. {ACKNOWLEDGE_USAGE_HINT}")
         failure = self.check_state(StateAfterFault(tree := run.end.tree(), run.end.promised, run.values))
-        self._flag_changed_variables(run.changed)
+        self._flag_changed_variables(run)
         if failure:
             text = (
                 f"the check fails in a new process, although the action returned and no write was lost: {failure.title}"
@@ -292,7 +297,7 @@ class CrashTest:
             who, start, PowerCutReplay(parser, start.promised, set()).advance_to(len(parser.steps)), values, injector
         )
         if not isinstance(result, ForkFailure):
-            run.changed, raised, gaps, run.times, run.limit_remarks, run.has_server = result
+            run.changed, raised, gaps, run.times, run.limit_remarks, run.has_server, run.filled = result
             run.ending, run.gaps = raised and f"raise {raised}", {*gaps, *(injector.gaps if injector else ())}
         elif result.cause == CAUSE_TIMEOUT:
             run.hang = result._replace(title=f"{'the action' if who == ACTION_LABEL else who} hangs: {result.title}")
@@ -366,8 +371,10 @@ class CrashTest:
             if result.ends_test:
                 raise result.error()
             return result
-        self._exits.update(one for one in result if isinstance(one, str))
-        self._changed_by_checks.update(changed := [one for one in result if isinstance(one, int)])
+        changed, doubts, empty = result
+        self._exits.update(doubts)
+        self._changed_by_checks.update(changed)
+        self._empty_in_check.update(empty)
         for variable in (self._inherited.variables[at] for at in changed):
             if variable.is_direct:
                 text = f"the check changes `{variable.name}`, but only in its own process: the test will not see that"
@@ -391,17 +398,19 @@ class CrashTest:
             self._warn_or_refuse(f"{doubt}. {CATCH_EXIT_HINT}")
         return ["the check opened no file that the action wrote"] if is_unread else []
 
-    def _flag_changed_variables(self, changed: list[int]) -> None:
+    def _flag_changed_variables(self, run: RecordedRun) -> None:
         __tracebackhide__ = True
-        for at in changed:
-            variable = self._inherited.variables[at]
-            # Otherwise it is a cache that the check refills.
-            if variable.is_direct or at not in self._changed_by_checks:
-                self._warn_or_refuse(
-                    f"the check uses `{variable.name}`, which setup or the action has changed in another process, so the "
-                    "check sees the old value. Make new objects in the check; pass it values with `action(acknowledge)` and "
-                    "`check(returned, acknowledged)`"
-                )
+        variables = self._inherited.variables
+        # The others are caches that the check refills.
+        names = [
+            variables[at].name for at in run.changed if variables[at].is_direct or at not in self._changed_by_checks
+        ]
+        for name in (*names, *sorted(self._empty_in_check.intersection(run.filled))):
+            self._warn_or_refuse(
+                f"the check uses `{name}`, which setup or the action has changed in another process, so the "
+                "check sees the old value. Make new objects in the check; pass it values with `action(acknowledge)` and "
+                "`check(returned, acknowledged)`"
+            )
 
     def _warn_or_refuse(self, text: str) -> None:
         __tracebackhide__ = True

@@ -6,10 +6,13 @@ They matter because a variable that one fork changes keeps its old value in all 
 from __future__ import annotations
 
 import gc
+import sys
+import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import _lru_cache_wrapper, partial
-from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, FunctionType, LazyImportType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from shardkv.tools.common.user_code import is_stdlib_or_tool, is_user_code
@@ -27,6 +30,26 @@ class InheritedVariable(NamedTuple):
     and a real restart would reset it too."""
 
 
+class _ImportBlocker:
+    """An import hook with which this thread finds no module that is not loaded yet. `has_blocked` says if it tried."""
+
+    def __init__(self) -> None:
+        self._thread, self.has_blocked = threading.get_ident(), False
+
+    def find_spec(self, name: str, path: object, target: object = None) -> None:
+        if threading.get_ident() == self._thread:
+            self.has_blocked = True
+            raise ImportError(f"{name} is not loaded yet")
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        sys.meta_path.insert(0, self)
+        try:
+            yield
+        finally:
+            sys.meta_path.remove(self)
+
+
 class InheritedState(ModuleStateWatcher):
     """The variables that a check uses, directly or through the user's functions that it calls. It is built before any
     fork."""
@@ -36,15 +59,19 @@ class InheritedState(ModuleStateWatcher):
         self.variables = [InheritedVariable("the check itself", lambda: check)]
         self._check_globals: dict[str, Any] | None = None
         seen = {}
-        for variable in self.variables:
-            if id(value := variable.read()) not in seen:
-                seen[id(value)] = value
-                self.variables += self._variables_of(value, variable)
+        # A module may read the folder when it is imported, so each fork must carry out a lazy import by itself.
+        self._check, self._blocker = check, _ImportBlocker()
+        with self._blocker.installed():
+            for variable in self.variables:
+                if id(value := variable.read()) not in seen:
+                    seen[id(value)] = value
+                    self.variables += self._variables_of(value, variable)
         own = [one for one in seen.values() if type(one) is FunctionType and self._is_user_module(one.__module__)]
         self.can_cache = could_cache_file_contents(*(function.__code__ for function in own))
         caches = [one for one in (*gc.get_objects(), *seen.values()) if type(one) is _lru_cache_wrapper]
         self.caches = [one for one in caches if one.cache_info().currsize and not _is_tool_cache(one)]
-        self.variables = [one for one in self.variables if type(one.read()) not in (FunctionType, ModuleType)]
+        no_data = FunctionType, ModuleType, LazyImportType
+        self.variables = [one for one in self.variables if type(one.read()) not in no_data]
         self.initial_fingerprints = self.fingerprints()
 
     def clear_caches(self) -> None:
@@ -67,6 +94,21 @@ class InheritedState(ModuleStateWatcher):
         """Return the indexes in `variables` of those whose fingerprint differs from the earlier fingerprints
         `since`."""
         return [at for at, now in enumerate(self.fingerprints()) if now != since[at]]
+
+    def lazily_imported(self, *, filled: bool) -> list[str]:
+        """Return the names of the check's collections and counters that only this fork has imported, and that are
+        `filled`, or else empty.
+
+        They have no first fingerprint, and their values may come from the folder. But one that the action fills and the
+        check finds empty does not.
+        """
+        if not self._blocker.has_blocked:
+            return []
+        inherited, is_filled = {one.name for one in self.variables}, dict[str, bool]()
+        for name, read, _ in InheritedState(self._check).variables:
+            if name not in inherited and (type(value := read()) is int or isinstance(value, list | dict | set | deque)):
+                is_filled[name] = is_filled.get(name) or bool(value)  # two modules may use one name
+        return [name for name in is_filled if is_filled[name] is filled]
 
     def _variables_of(self, thing: Any, by: InheritedVariable) -> Iterator[InheritedVariable]:
         kind, parts = type(thing), {}

@@ -488,6 +488,25 @@ def test_a_variable_behind_a_lazy_import_is_refused_too(sweep, tmp_path, stateme
         sweep(None, action, program.look)
 
 
+@pytest.mark.parametrize("statement", LAZY_IMPORTS)
+def test_a_module_that_loads_a_file_when_it_is_lazily_imported_sees_each_disk_state(sweep, tmp_path, statement):
+    def action(save):
+        program.orders()[0] = NEW
+        save(NEW)
+
+    def check():
+        Path("f").open().close()
+        assert program.orders() in ([OLD], [NEW])
+
+    state = f"from pathlib import Path; ORDERS = [Path('f').read_text() if Path('f').exists() else {OLD!r}]"
+    sweep = partial(sweep, partial(put, "f", OLD), check=check, kinds=["kill"])
+    with lazy_program(tmp_path, statement, state) as program:
+        sweep(partial(action, partial(put, "f")))
+        with pytest.raises(AssertionError, match="kill"):
+            sweep(partial(action, Path("f").write_text))
+        assert "lazy_shop" not in sys.modules
+
+
 def test_swapped_arguments_of_the_check_are_an_error(sweep):
     with pytest.raises(TypeError, match="wrong order"):
         sweep(None, lambda acknowledge: (acknowledge(1), bad(NEW)), lambda acked, returned: bool(read()), runs=1)
