@@ -507,6 +507,19 @@ def test_a_module_that_loads_a_file_when_it_is_lazily_imported_sees_each_disk_st
         assert "lazy_shop" not in sys.modules
 
 
+def test_path_copy_is_a_write_like_any_other(sweep):
+    def setup():
+        put("f", OLD)
+        put("g", NEW)
+
+    def check():
+        assert Path("f").read_text() in (OLD, NEW)
+
+    sweep(setup, lambda: Path("g").copy("h").move("f"), check, kinds=["kill"])
+    with pytest.raises(AssertionError, match="kill"):
+        sweep(setup, lambda: Path("g").copy("f"), check, kinds=["kill"])
+
+
 def test_swapped_arguments_of_the_check_are_an_error(sweep):
     with pytest.raises(TypeError, match="wrong order"):
         sweep(None, lambda acknowledge: (acknowledge(1), bad(NEW)), lambda acked, returned: bool(read()), runs=1)
