@@ -18,6 +18,12 @@ from shardkv.tools.testkit.powercut.syscalls import BadTrace
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")]
 IMPORTS = "import fcntl, mmap, os, socket\nfrom os import *\n"
+PWRITEV2 = """import ctypes  # some builds of Python have neither the call nor its flags
+RWF_HIPRI, RWF_DSYNC, RWF_SYNC, RWF_APPEND = 1, 2, 4, 16
+def pwritev2(f, data, offset, flags):
+    vector = (ctypes.c_char_p * 2)(data, len(data))
+    assert ctypes.CDLL(None).pwritev2(f, vector, 1, ctypes.c_int64(offset), flags) == len(data)
+"""
 TMPFILE = "f = open('.', O_TMPFILE | O_RDWR); write(f, b'new'); "
 NAME_IT = "link(f'/proc/self/fd/{f}', 'named', src_dir_fd=f, follow_symlinks=True)"
 PROGRAMS = {
@@ -33,8 +39,8 @@ PROGRAMS = {
     "pwrite with O_APPEND": "pwrite(open('f', O_WRONLY | O_APPEND), b'new', 0)",
     "F_SETFL": "fcntl.fcntl(f := open('f', O_WRONLY), fcntl.F_SETFL, O_APPEND); write(f, b'new')",
     "F_SETFL off": "fcntl.fcntl(f := open('f', O_WRONLY | O_APPEND), fcntl.F_SETFL, 0); write(f, b'n')",
-    "RWF_APPEND": "pwritev(open('f', O_WRONLY), [b'new'], 0, RWF_APPEND)",
-    "pwritev2 at the position": "pwritev(f := open('f', O_WRONLY), [b'a'], -1, RWF_DSYNC); write(f, b'b')",
+    "RWF_APPEND": PWRITEV2 + "pwritev2(open('f', O_WRONLY), b'new', 0, RWF_APPEND)",
+    "pwritev2 at the position": PWRITEV2 + "pwritev2(f := open('f', O_WRONLY), b'a', -1, RWF_DSYNC); write(f, b'b')",
     "splice out of a file": "splice(f := open('f', O_RDWR), pipe()[1], 2); write(f, b'n')",
     "socket": "socket.socket(socket.AF_UNIX).bind('s'); rename('s', 't'); socket.socket(socket.AF_UNIX).bind('d/s')",
     "removed socket": "socket.socket(socket.AF_UNIX).bind('s'); unlink('s')",
@@ -87,16 +93,16 @@ def test_a_socket_that_a_kill_leaves_behind_is_in_the_state(root):
 @pytest.mark.parametrize(
     ("program", "is_durable"),
     [
-        ("pwritev(f, [b'new'], 0, RWF_DSYNC)", True),
-        ("pwritev(f, [b'new'], 0, RWF_SYNC)", True),
-        ("pwritev(f, [b'new'], 0, RWF_HIPRI)", False),
+        ("pwritev2(f, b'new', 0, RWF_DSYNC)", True),
+        ("pwritev2(f, b'new', 0, RWF_SYNC)", True),
+        ("pwritev2(f, b'new', 0, RWF_HIPRI)", False),
         ("write(f, b'new'); syncfs(f)", True),
         ("write(f, b'new'); syncfs(open('..', 0))", True),
         ("write(f, b'new'); syncfs(open('/proc', 0))", False),
     ],
 )
 def test_only_what_the_kernel_syncs_is_durable(root, program, is_durable):
-    start = "import ctypes; syncfs = ctypes.CDLL(None).syncfs; f = open('f', O_WRONLY)\n"
+    start = PWRITEV2 + "syncfs = ctypes.CDLL(None).syncfs; f = open('f', O_WRONLY)\n"
     assert (not disk_after(root, start + program).loss_units()) == is_durable
 
 

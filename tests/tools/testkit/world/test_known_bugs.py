@@ -46,6 +46,9 @@ def failing_seeds(test: str, count: int, libraries: Path | None = None) -> list[
 def test_an_old_bug_is_found(test: str, tmp_path: Path) -> None:
     options = ("--disable-pip-version-check", "--no-input", "--quiet", "--no-deps", "--target", str(tmp_path))
     subprocess.run([*pip(), "install", *options, *BUGS[test].split()], check=True, capture_output=True)
+    # The old httpcore renames the module of each public name. Python no longer allows that for a union of types.
+    for file in tmp_path.glob("httpcore/__init__.py"):
+        file.write_text(file.read_text().partition("__locals = locals()")[0])
     named = SEEDS[test]
     assert set(named) <= set(failing_seeds(test, max(named), tmp_path))
 
