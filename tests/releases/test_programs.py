@@ -38,7 +38,10 @@ def copy_again(file: str) -> Step:
     return Step(file, file, released_files()[path], (ROOT / path).read_text(encoding="utf-8"))
 
 
-STEPS = [copy_again("save-output.sh")]
+STEPS = [
+    copy_again("save-output.sh"),
+    Step("python:3.13-slim", "kubernetes/Containerfile", "python:3.13-slim", "python:3.15-slim"),
+]
 """If you break an example on purpose, add the changelog's step here."""
 
 PYTEST = "-m pytest -p no:cacheprovider --basetemp data {file}"
