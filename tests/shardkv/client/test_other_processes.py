@@ -11,6 +11,7 @@ import asyncio, ctypes, gc, os, sys, warnings, shardkv
 
 where, logs, kind, fork, action = sys.argv[1:]
 parent_has_closed = os.pipe()
+sys.setswitchinterval(1000)  # after a fork in C, a child would wait for a thread that has asked for the GIL
 
 
 def become_a_daemon():

@@ -42,7 +42,7 @@ def test_the_states_are_those_of_the_brute_force_model(sweep, folder, monkeypatc
     calls, expected = random_program(seed)[:2]
     tried = [set() for _ in expected]
     monkeypatch.setattr(
-        ForkRunner, "run", lambda _, check: tried[check.args[0].acknowledged].add(files_in(folder)) or []
+        ForkRunner, "run", lambda _, check: tried[check.args[0].acknowledged].add(files_in(folder)) or [[], [], []]
     )
     prepare(folder)
     summary = sweep(None, action, lambda returned, acknowledged: Path("d").exists(), runs=1000)
