@@ -69,6 +69,12 @@ else:
 PROGRAMS = [(LAST_WORDS, "2 n\nlog\n"), (FIRST_CALL_AT_EXIT, "1\n"), (MADE_BEFORE_A_FORK, "1 1 1\n1\n")]
 
 
+_FORGET_WAITING_THREADS = "ctypes.PYFUNCTYPE(None)(('_PyParkingLot_AfterFork', ctypes.pythonapi))()"
+FORK_IN_C = f"lambda: ctypes.PyDLL(None).fork() or {_FORGET_WAITING_THREADS} or 0"
+"""The source of a function that forks without Python's hooks. The child only empties CPython's table of waiting threads.
+That table points into the stacks of the parent's threads, so the child could crash once a new thread reuses one."""
+
+
 def program_output(program: str, *args: object, python: str = sys.executable) -> str:
     """What a program prints. It must end well, and without a warning."""
     warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning", "-W", "ignore:The global interpreter"]

@@ -3,16 +3,16 @@
 import pytest
 
 from tests.shardkv.served import Cluster
-from tests.support.client_programs import program_output
+from tests.support.client_programs import FORK_IN_C, program_output
 
 pytestmark = pytest.mark.slow
 
-BEGINNING = """
+BEGINNING = f"""
 import asyncio, ctypes, os, signal, sys, shardkv
 
 def in_a_child(work):
     sys.stdout.flush()
-    if ctypes.PyDLL(None).fork():
+    if ({FORK_IN_C})():
         assert os.wait()[1] == 0
         return
     signal.alarm(60)

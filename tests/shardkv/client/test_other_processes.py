@@ -4,7 +4,7 @@ import pytest
 
 import shardkv
 from tests.shardkv.served import Cluster
-from tests.support.client_programs import program_output
+from tests.support.client_programs import FORK_IN_C, program_output
 
 DAEMON = """
 import asyncio, ctypes, gc, os, sys, warnings, shardkv
@@ -54,7 +54,7 @@ else:
 os.write(parent_has_closed[1], b"!")
 assert os.waitpid(child, 0)[1] == 0
 """
-FORKS = {"python": "os.fork", "c": "ctypes.PyDLL(None).fork"}
+FORKS = {"python": "os.fork", "c": FORK_IN_C}
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from shardkv.raftlog.net.base import Request
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
-from tests.support.client_programs import program_output
+from tests.support.client_programs import FORK_IN_C, program_output
 
 FORKED = """
 import ctypes, os, sys
@@ -38,7 +38,7 @@ trio.run(main)
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
+@pytest.mark.parametrize("fork", ["os.fork", FORK_IN_C], ids=["python", "c"])
 async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_its_own(fork: str) -> None:
     """Otherwise a put of the child would have the number of one of the parent, and get the answer to that."""
     with trio.fail_after(LIMIT_S):
