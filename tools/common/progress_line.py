@@ -41,7 +41,7 @@ class ProgressLine:
         self._title = "".join(letter if letter.isascii() and letter.isprintable() else "?" for letter in title)
         self._total = total
         self._runs = self._failures = 0
-        self._began_s = _now_s()
+        self._began_s = real_time_s()
         self._drawn_s: float | None = None
 
     def __enter__(self) -> Self:
@@ -58,7 +58,7 @@ class ProgressLine:
 
     def draw(self) -> None:
         """Show the line, unless the work has only just begun, the line on the screen is recent, or `TERM` is "dumb"."""
-        now_s = _now_s()
+        now_s = real_time_s()
         is_recent = self._drawn_s is not None and now_s - self._drawn_s < REDRAW_INTERVAL_S
         if now_s - self._began_s < SHOW_PROGRESS_AFTER_S or is_recent or os.environ.get("TERM") == "dumb":
             return
@@ -85,5 +85,6 @@ class InterruptedWorkNote(str):
     __slots__ = ()
 
 
-def _now_s() -> float:
-    return os.times().elapsed  # tests often freeze `time`
+def real_time_s() -> float:
+    """Return a monotonic time in steps of 10 ms. It also runs while a test has frozen `time`."""
+    return os.times().elapsed

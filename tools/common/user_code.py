@@ -10,7 +10,7 @@ from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cache
 from textwrap import dedent
-from types import CodeType, FrameType
+from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple
 
 SIMULATOR_PACKAGE = "shardkv.tools.testkit.world"
@@ -46,6 +46,13 @@ def is_user_code(module_globals: dict[str, Any], file: str) -> bool:
     """Return whether the code in `file`, whose globals are `module_globals`, is the user's: not Python's, a tool's or
     an installed package's."""
     return not (is_stdlib_or_tool(module_globals.get("__name__") or "", file) or is_in_installed_package(file))
+
+
+def is_user_module(module: object) -> bool:
+    """Return whether `module` is a module with a file of the user's code."""
+    # Not `vars`, which would make a module of `importlib.util.LazyLoader` load itself.
+    space = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+    return isinstance(file := space.get("__file__"), str) and is_user_code(space, file)
 
 
 class SourceLine(NamedTuple):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.common.progress_line import InterruptedWorkNote, ProgressLine
+from shardkv.tools.common.progress_line import InterruptedWorkNote
 from shardkv.tools.pytest_plugin.items import state_of
 from shardkv.tools.pytest_plugin.private_names import UnknownPytest, using_private_names
 
@@ -18,17 +18,20 @@ if TYPE_CHECKING:
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep
 
 
-def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pytest.TestReport | None]:
+def rerun_unreported(item: Any) -> tuple[RunOutcome, pytest.TestReport | None]:
     """Rerun the test `item` without reporting it, with fresh function-scoped fixtures. pytest has no public way to do
     that.
 
-    Counts the run in `progress`. Returns how it ended, and the report of the phase that failed or was skipped.
+    Returns how it ended, and the report of the phase that failed or was skipped.
     Raises `UnknownPytest` before the run.
     """
     with using_private_names():
         from _pytest.runner import CallInfo
 
-        _ = item._initrequest, item._report_sections  # after the run, it would be too late for an ordinary one
+        if not item._request:  # pytest has run this item before
+            item._initrequest()
+        # After the run, it would be too late for an ordinary one.
+        _ = item._initrequest, item._report_sections, item._request._fixture_defs
     from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, is_pytest_timeout
 
     state, result, properties = state_of(item), RunOutcome(), list(item.user_properties)
@@ -52,12 +55,12 @@ def rerun_unreported(item: Any, progress: ProgressLine) -> tuple[RunOutcome, pyt
     state.reported = True
     item.user_properties[:] = properties
     _reset_for_next_run(item)
-    progress.count_run(has_failed=bool(result.error))
     return result, failed
 
 
 @using_private_names()
 def _reset_for_next_run(item: Any) -> None:
+    state_of(item).used_fixtures.update(item._request._fixture_defs.values())
     item._report_sections.clear()
     if item.cls is not None:  # `self` is new, too
         vars(item).pop("_instance", None)

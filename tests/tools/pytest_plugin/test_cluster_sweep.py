@@ -255,7 +255,7 @@ def test_pauses_in_a_start_are_skipped_and_counted() -> None:
 
     with (run := PointSweepRun(PlannedCrash.parse("server-1-2:start.done:1:pause"))).watching():
         Simulation(1, 60)(main)
-    assert run.missed().endswith(": a simulated peer starts in one step, so it cannot pause at start.done.")
+    assert run.miss_reason().endswith(": a simulated peer starts in one step, so it cannot pause at start.done.")
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def test_check(where, tmp_path):
 
 def test_the_line_waits_fits_the_terminal_and_is_erased(monkeypatch) -> None:
     written, now_s = [], [0]
-    monkeypatch.setattr(progress_line, "_now_s", lambda: now_s[0])
+    monkeypatch.setattr(progress_line, "real_time_s", lambda: now_s[0])
     monkeypatch.setattr(ProgressLine, "write", written.append)
     monkeypatch.setenv("COLUMNS", "30")
     monkeypatch.setenv("TERM", "xterm")

@@ -16,7 +16,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import islice, tee
 from typing import NamedTuple
 
 from shardkv.tools.common.user_code import user_lines
@@ -163,6 +163,8 @@ class _PointProgress:
     series: str
     next: PlannedFault | None
     states: Iterator[PlannedFault] = field(default_factory=lambda: iter(()))
+    ahead: Iterator[PlannedFault] = field(default_factory=lambda: iter(()))
+    """The part of `states` that is known in advance. It is a `tee`, so that a copy can look ahead."""
     tried: list[str] = field(default_factory=list)
     repeats: bool = False
     """Whether all disk states of the point have been tried, so that further runs differ only in the test's own later
@@ -189,8 +191,13 @@ class _PointProgress:
         begin with different kinds of fault, so that each kind is tried early."""
         kinds = deque(before.points(series)[number - 1].kinds)
         kinds.rotate(-number)
-        cuts = iter([PlannedFault(number, kind, series=series) for kind in kinds or ["lost"]])
-        return cls(before, number, series, next(cuts), cuts)
+        (cuts,) = tee([PlannedFault(number, kind, series=series) for kind in kinds or ["lost"]], 1)
+        return cls(before, number, series, next(cuts), cuts, cuts)
+
+    def known_faults(self) -> Iterator[PlannedFault]:
+        """Yield the faults that are sure to be tried next at this point, without using them up."""
+        yield from filter(None, [self.next])
+        yield from tee(self.ahead, 1)[0]
 
 
 @dataclass
@@ -254,6 +261,8 @@ class Sweep:
     _stages: list[_Stage] = field(default_factory=list)
     _later_cuts: list[tuple[SweepRun, int]] = field(default_factory=list)
     """The points for a power cut in the runs that have passed with a kill or a pause."""
+    _waiting: deque[_PointProgress] = field(default_factory=deque)
+    """The points that are being tried in turn."""
     _least_bound: int = 0
     _runs: int = 0
     _runs_for_own_cuts: int = 0
@@ -502,8 +511,9 @@ class Sweep:
 
         Returns that run if its recovery is to be swept."""
         __tracebackhide__ = True
-        point = waiting[0]
-        before, this = point.before, self._plan_run(point)
+        self._waiting, point = waiting, waiting[0]
+        assert point.next is not None
+        before, this = point.before, self._plan_run(point, point.next)
         ending = run_test(this)
         if ending.stops:
             self.problem = f"The sweep was stopped at {this}: {ending.error}"
@@ -540,15 +550,27 @@ class Sweep:
         self._stopped |= self._failed_points == self.most_failures
         return [this] if has_recovery else []
 
-    def _plan_run(self, point: _PointProgress) -> SweepRun:
-        """Create the run for the point's next fault."""
+    def upcoming(self) -> Iterator[SweepRun]:
+        """Yield runs that are likely to be asked for soon, in their order. The first is normally the current one."""
+        first_round = ((point, point.known_faults()) for point in self._waiting)
+        later: deque[tuple[_PointProgress, Iterator[PlannedFault]]] = deque()
+        for _ in range(self._run_budget() - self._runs if self._waiting else 0):
+            while turn := next(first_round, None) or (later and later.popleft()):
+                if (fault := next(turn[1], None)) is not None:
+                    yield self._plan_run(turn[0], fault)
+                    later.append(turn)
+                    break
+            else:
+                return
+
+    def _plan_run(self, point: _PointProgress, fault: PlannedFault) -> SweepRun:
+        """Create the run for a `fault` at `point`."""
         before = point.before
-        assert point.next is not None
         expected = [*before.expected, before.points(point.series)]
         # Another limit on the retries leads to other times and traces after the pause.
         if self.takes_shortcuts and before.retries > MAX_RETRIES_IN_REPEATED_PAUSE:
             expected.pop()
-        run = SweepRun(self.hosts, (*before.cuts, point.next), expected, before.kinds)
+        run = SweepRun(self.hosts, (*before.cuts, fault), expected, before.kinds)
         if self.takes_shortcuts and point.limits_retries:
             run.most_retries = MAX_RETRIES_IN_REPEATED_PAUSE if before.cuts else MAX_RETRIES_IN_PAUSE
             run.limits_only_relays = not before.cuts
@@ -603,7 +625,9 @@ class Sweep:
             self.gaps.add("the disk states of crashes that cannot be simulated")
             return
         is_bounded = self.takes_shortcuts and bool(point.before.fault)
-        yield from self._few_states(point, states) if is_bounded else _power_cuts_for_states(point, states, states)
+        cuts = self._few_states(point, states) if is_bounded else _power_cuts_for_states(point, states, states)
+        (point.ahead,) = tee(cuts, 1)
+        yield from point.ahead
         if not states.exact:
             self.gaps.add(TOO_MANY_STATES_REMARK)
         point.repeats = True

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -128,6 +128,19 @@ class CrashRecord(NamedTuple):
     copy: Path | None
 
 
+class PortableRun(Protocol):
+    """A run of any kind of sweep. Before its start it can be sent to another process, which carries it out."""
+
+    def plan(self) -> object:
+        """Return a value that is equal for two runs if they will do the same."""
+
+    def findings(self) -> dict[str, Any]:
+        """Return the attributes that the sweep needs of a run that has ended, without those that refer to its world."""
+
+    def miss_reason(self) -> str:
+        """Return why the run has not met its planned fault, or ""."""
+
+
 class SweepRun(trio.abc.Instrument):
     """One run of a test in a sweep, which counts the points that it reaches and injects the planned faults `cuts`.
 
@@ -169,6 +182,15 @@ class SweepRun(trio.abc.Instrument):
 
     def __str__(self) -> str:
         return ",".join(map(str, self.cuts))
+
+    def plan(self) -> object:
+        """See `PortableRun.plan`."""
+        return self.cuts, self.most_retries, self.limits_only_relays, self.keeps_later_changes, self.expected
+
+    def findings(self) -> dict[str, Any]:
+        """See `PortableRun.findings`. Only the first run's `replies` are needed, and the caller has `expected`."""
+        left_out = ("_world", "left_unsynced", "changed_paths", "replies", "expected")
+        return {name: value for name, value in vars(self).items() if name not in left_out}
 
     def attach(self, world: Simulation) -> None:
         """Connect this run to `world`, which provides the time and the trace hash of each point."""

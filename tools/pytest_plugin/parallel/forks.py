@@ -1,0 +1,162 @@
+"""The forks of one sweep. Each serves one run after the other, and gets the next one only when it has answered.
+
+Runs and answers travel through connections of `multiprocessing`, which only pytest and its own fork have.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from multiprocessing.connection import Connection, Pipe, wait
+from typing import Any, NamedTuple, NoReturn
+
+from shardkv.tools.common.tied_forks import kill_and_reap, run_in_fork, signal_if_alive
+from shardkv.tools.pytest_plugin.parallel.outside import OutsideGuard
+from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome
+from shardkv.tools.testkit.world.sweeps.sweep_run import PortableRun
+
+RUNS_AHEAD_PER_FORK = 4
+"""How far the forks may get ahead of a slow run. What they try beyond the end of the sweep is wasted."""
+
+
+class Answer(NamedTuple):
+    """What a fork says about one run."""
+
+    outcome: RunOutcome = RunOutcome("the fork has died")
+    findings: dict[str, Any] | None = None
+    """See `PortableRun.findings`. It is None unless the run has passed and has met its fault."""
+    restarts: Sequence[tuple[tuple[str, str], int]] = ()
+    """What the run has added to `ItemState.restarts`."""
+    warnings: Sequence[tuple[str, type[Warning], str, int]] = ()
+    """The arguments for `warnings.showwarning`."""
+    effect: str = ""
+    """What the run does that a fork would hide, such as "changes test_shop.SEEN", or ""."""
+
+
+@dataclass(eq=False)
+class _Job:
+    plan: object
+    fork: _Fork
+    answer: Answer | None = None
+
+
+@dataclass(eq=False)
+class _Fork:
+    pid: int
+    connection: Connection[Any, Any]
+    job: _Job | None = None
+    """The run that it is busy with."""
+
+
+class SweepForks[Run: PortableRun]:
+    """Up to `most` forks of this process, which call `serve` for each of their runs. They are made when there is work
+    for them, so the process must not change between the runs."""
+
+    def __init__(self, most: int, serve: Callable[[Run], Answer]) -> None:
+        self._most, self._serve = most, serve
+        self._forks: list[_Fork] = []
+        self._jobs: list[_Job] = []
+        """The runs that forks have been given, and that the sweep has not taken yet."""
+        self._cleanup = ExitStack()
+        self.runs_ahead = most * RUNS_AHEAD_PER_FORK
+
+    def close(self) -> None:
+        """Kill the forks, and remove their temporary files."""
+        for fork in self._forks:  # all at once, in case another Ctrl-C cuts the rest short
+            signal_if_alive(fork.pid, signal.SIGKILL)
+        self._forks.clear()
+        self._cleanup.close()
+
+    def answer(self, run: Run, upcoming: Sequence[Run], patience_s: float) -> Answer | None:
+        """Return the answer for `run`, and meanwhile give the `upcoming` runs to idle forks. Return None if no fork has
+        answered anything for `patience_s`. Raises `OSError` if there are no resources for a fork."""
+        wanted = [(one.plan(), one) for one in (run, *upcoming)]
+        plans = [plan for plan, _ in wanted]
+        self._jobs = [job for job in self._jobs if job.plan in plans]
+        timeout_s = 0.0
+        while True:
+            has_received = self._receive(timeout_s)
+            self._hand_out(wanted)
+            if (job := self._job_for(plans[0])) is not None and job.answer is not None:
+                self._jobs.remove(job)
+                return job.answer
+            if timeout_s and not has_received:
+                return None
+            timeout_s = patience_s
+
+    def interrupt(self, run: Run, number: int, patience_s: float) -> Answer | None:
+        """Send the signal `number` to the fork that is busy with `run`, and return its answer if one comes in time."""
+        if (job := self._job_for(run.plan())) is None or job.answer is not None:
+            return None
+        signal_if_alive(job.fork.pid, number)
+        if job.fork.connection.poll(patience_s):
+            self._take_answer(job.fork)
+        return job.answer
+
+    def _job_for(self, plan: object) -> _Job | None:
+        return next((job for job in self._jobs if job.plan == plan), None)
+
+    def _hand_out(self, wanted: Sequence[tuple[object, Run]]) -> None:
+        for plan, run in wanted:
+            if self._job_for(plan) is not None:
+                continue
+            fork = next((fork for fork in self._forks if fork.job is None), None)
+            if fork is None and len(self._forks) == self._most:
+                return
+            fork = fork or self._start_fork()
+            fork.job = _Job(plan, fork)
+            self._jobs.append(fork.job)
+            with suppress(ConnectionError):  # it has ended, and `_take_answer` finds out why
+                fork.connection.send(run)
+
+    def _receive(self, timeout_s: float) -> bool:
+        busy = [fork for fork in self._forks if fork.job is not None]
+        ready = wait([fork.connection for fork in busy], timeout_s)
+        for fork in busy:
+            if fork.connection in ready:
+                self._take_answer(fork)
+        return bool(ready)
+
+    def _take_answer(self, fork: _Fork) -> None:
+        job, fork.job = fork.job, None
+        assert job is not None
+        try:
+            job.answer = fork.connection.recv()
+        except EOFError, OSError:
+            job.answer = Answer()
+        assert job.answer is not None
+        if job.answer.effect or job.answer == Answer():  # that fork has ended
+            self._forks.remove(fork)
+
+    def _start_fork(self) -> _Fork:
+        folder = tempfile.mkdtemp(prefix="sweep-")
+        self._cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+        ours, theirs = Pipe()
+        self._cleanup.enter_context(ours)
+        with theirs:
+            pid = run_in_fork(lambda: self._serve_runs(theirs, folder))
+            self._cleanup.callback(kill_and_reap, pid)
+        self._forks.append(fork := _Fork(pid, ours))
+        return fork
+
+    def _serve_runs(self, connection: Connection[Any, Any], folder: str) -> None:
+        def stop(effect: str) -> NoReturn:
+            connection.send(Answer(effect=effect))
+            os._exit(0)  # an exception could be caught, and the test's cleanup could have effects too
+
+        try:
+            guard = OutsideGuard(folder, connection.fileno(), stop)
+            while True:
+                answer = self._serve(connection.recv())
+                if not answer.outcome.stops:  # a timeout prints stacks
+                    guard.end_run()
+                if answer.effect:
+                    stop(answer.effect)
+                connection.send(answer)
+        except Exception as error:  # noqa: BLE001  # tidy: a run's own errors are in its answer, and it is repeated
+            stop(f"cannot be watched in a fork ({error!r})")
