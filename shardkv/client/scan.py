@@ -172,6 +172,13 @@ class Scan:
                 pass
             await self._step()
 
+    async def _next_rows(self, most: int) -> list[Row]:
+        """Return the next row, and those after it that are merged already, up to `most` in all; none at the end. No
+        other caller may use this scan."""
+        if (first := await anext(self, None)) is None:
+            return []
+        return [first, *(self._rows.popleft() for _ in range(min(most - 1, len(self._rows))))]
+
     async def _step(self) -> None:
         """Do one step towards the next rows: read the missing pages, or merge them. Raises `StopAsyncIteration` at the
         end."""

@@ -277,11 +277,7 @@ MACHINES = (
     Mutant(
         "no-position-in-the-present-state",
         "the position is empty during the present state, so a watch that continues there misses a delete",
-        (
-            Edit(
-                "shardkv.client.watch", "(changes, dict.fromkeys(self._shards, _UNRESUMABLE_POSITION))", "(changes, {})"
-            ),
-        ),
+        (Edit("shardkv.client.watch", "[:1], dict.fromkeys(self._shards, _UNRESUMABLE_POSITION))", "[:1], {})"),),
     ),
     Mutant(
         "a-watch-forgets",
