@@ -96,7 +96,7 @@ def test_damage_is_an_error_and_hides_nothing_else(tmp_path: Path, monkeypatch: 
         with pytest.raises(disks.DiskError):
             wrong()
     dies = StartRequest(["tests.tools.inspect.dying_reader"])
-    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.StartRequest", lambda modules, words: dies)
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_process.StartRequest", lambda modules, words, tied: dies)
     with pytest.raises(disks.DiskError, match="killed the reader"):
         opened.peers["server-1-0"].state()
 

@@ -13,9 +13,15 @@ from operator import attrgetter, itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, read_trace
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace, read_trace, trace_question
 from shardkv.tools.inspect.cluster.quick_compare import traces_if_logs_agree
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask_each_or_empty, is_address, read_log_text_blocks
+from shardkv.tools.inspect.cluster.reader_client import (
+    Unreadable,
+    ask_each_or_empty,
+    is_address,
+    read_log_text_blocks,
+)
+from shardkv.tools.inspect.cluster.side_by_side import read_ahead
 from shardkv.tools.inspect.messages.commit_proof import CommitProof, CommitStatus, LogShape
 from shardkv.tools.inspect.messages.entry_digests import Digests
 from shardkv.tools.inspect.messages.json_lines import Elected, EntryEvent, MembersChanged, from_json
@@ -144,16 +150,20 @@ class GroupHistory:
             self._unread = {name for name in local if not self._checksums(name, tuple(edges))}
             return
         self._unread = set(local)
-        for name in local:
-            with suppress(Unreadable):
-                self.traces[name] = trace = read_trace(self.places[name], compared="all")
-                self._unread.discard(name)
-                # A peer that installs a snapshot still has its old log, which may never have been committed.
-                if not trace.head.is_installing_snapshot:
-                    # Prefer the index from `of`: `durable_commit` trusts the state even if the log does not lead to it,
-                    # as when log/ is an old copy, whose uncommitted end would then look like a fork.
-                    committed = self.read[name][0] if name in self.read else trace.durable_commit
-                    self.read[name] = committed, trace.digests
+        with read_ahead(trace_question(self.places[name], compared="all") for name in local):
+            for name in local:
+                with suppress(Unreadable):
+                    self._decode_entries(name)
+
+    def _decode_entries(self, name: str) -> None:
+        self.traces[name] = trace = read_trace(self.places[name], compared="all")
+        self._unread.discard(name)
+        # A peer that installs a snapshot still has its old log, which may never have been committed.
+        if not trace.head.is_installing_snapshot:
+            # Prefer the index from `of`: `durable_commit` trusts the state even if the log does not lead to it, as when
+            # log/ is an old copy, whose uncommitted end would then look like a fork.
+            committed = self.read[name][0] if name in self.read else trace.durable_commit
+            self.read[name] = committed, trace.digests
 
     def uncompared_warnings(self) -> list[str]:
         """Return a warning for each peer whose recent past could not be read, and so was not compared."""

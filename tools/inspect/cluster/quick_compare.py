@@ -8,7 +8,8 @@ from itertools import combinations
 from pathlib import Path
 
 from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, is_address
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, answer_to, is_address
+from shardkv.tools.inspect.cluster.side_by_side import Question, read_ahead, reader_batches
 from shardkv.tools.inspect.messages.peer_summary import PeerSummary
 from shardkv.tools.inspect.text.formatting import Row
 
@@ -22,12 +23,18 @@ def traces_if_logs_agree(places: Mapping[str, Path]) -> dict[str, PeerTrace]:
     """
     if any(map(is_address, places.values())):
         return {}
+    batches = list(reader_batches(places.values()))
+    questions = [Question.of("skim", *batch) for batch in batches]
+    found: list[PeerTrace] = []
     try:
-        with closing(ask("skim", *places.values())) as answer:
-            traces = {name: _trace_from_fingerprints(place, answer) for name, place in places.items()}
-            next(answer, None)  # a read error is raised only at the end of the answer
+        with read_ahead(questions):
+            for batch, question in zip(batches, questions, strict=True):
+                with closing(answer_to(question)) as answer:
+                    found += (_trace_from_fingerprints(place, answer) for place in batch)
+                    next(answer, None)  # a read error is raised only at the end of the answer
     except Unreadable:
         return {}
+    traces = dict(zip(places, found, strict=True))
     pairs = combinations((trace.digests for trace in traces.values()), 2)
     agree = all(is_equal for ours, theirs in pairs for _, _, is_equal in ours.common_ranges(theirs))
     return traces if agree else {}

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.cluster.peer_traces import PeerTrace
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, answer_to
+from shardkv.tools.inspect.cluster.side_by_side import Question, read_ahead
 from shardkv.tools.inspect.text.formatting import Row
 
 TIME_BUCKET_MS = 100
@@ -51,25 +53,37 @@ def read_activity(groups: Mapping[int, GroupHistory]) -> WriteActivity:
     """Count the write requests of the shard groups in `groups`, whose traces must have been read. Each log index counts
     once."""
     found = WriteActivity()
-    for gid, group in groups.items():
-        if gid and group.shapes:
+    counted = [group for gid, group in groups.items() if gid and group.shapes]
+    # Where the other peers of a group begin depends on the answer of its first one.
+    first_peers = (next(_traces_to_count(group)) for group in counted)
+    with read_ahead(_activity_question(trace, 1, last) for trace, last in first_peers):
+        for group in counted:
             _count_group_writes(group, found)
     return found
 
 
-def _count_group_writes(group: GroupHistory, found: WriteActivity) -> None:
-    ticks = found.ticks[group.gid] = []
+def _traces_to_count(group: GroupHistory) -> Iterator[tuple[PeerTrace, int]]:
+    """Yield the peers' traces in the order in which to read the peers, each with the last index that counts."""
     newest = max(shape.last for shape in group.shapes.values())
     traces = (group.traces[name] for name in group.shapes)
-    done, problem = 0, ""
     for trace in sorted(traces, key=lambda one: (bool(one.gaps), one.first, -one.head.last.index)):
         shape = group.shapes[trace.name]
         # The uncommitted end of an older log may have been overwritten by a later leader.
-        last = newest.index if shape.last == newest else group.commitment().committed_through(shape)
+        yield trace, newest.index if shape.last == newest else group.commitment().committed_through(shape)
+
+
+def _activity_question(trace: PeerTrace, first: int, last: int) -> Question:
+    return Question.of("activity", trace.place, first=first, last=last, tick_ms=TIME_BUCKET_MS)
+
+
+def _count_group_writes(group: GroupHistory, found: WriteActivity) -> None:
+    ticks = found.ticks[group.gid] = []
+    done, problem = 0, ""
+    for trace, last in _traces_to_count(group):
         if last <= done:
             continue
         try:
-            rows = ask("activity", trace.place, first=done + 1, last=last, tick_ms=TIME_BUCKET_MS)
+            rows = answer_to(_activity_question(trace, done + 1, last))
             ticks += [TimeBucket.of(row) for row in rows]
         except Unreadable as error:
             problem = error.message
@@ -79,5 +93,5 @@ def _count_group_writes(group: GroupHistory, found: WriteActivity) -> None:
         if trace.gaps:
             found.limits.append(f"the writes in the damaged entries of {trace.name} are not counted")
         done = last
-    if done < newest.index:
+    if done < max(shape.last for shape in group.shapes.values()).index:
         found.limits.append(f"the writes of group {group.gid} after entry {done} are not counted: {problem}")

@@ -6,7 +6,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, answer_to
+from shardkv.tools.inspect.cluster.side_by_side import Question
 from shardkv.tools.inspect.messages.disk_facts import InspectedDisk
 from shardkv.tools.inspect.messages.json_lines import from_json
 
@@ -49,10 +50,15 @@ class DiskOutline:
     copies: tuple[ShardAtLogEnd, ...]
 
 
+def outline_question(disk: InspectedDisk, shards: int | None) -> Question:
+    """Return the question that `read_outline` asks."""
+    return Question.of("outline", disk.place, shards=shards)
+
+
 def read_outline(disk: InspectedDisk, shards: int | None) -> DiskOutline | None:
     """Read a disk's outline, and add to its digests. Return None if any part of the disk cannot be read."""
     try:
-        (found,) = ask("outline", disk.place, shards=shards)
+        (found,) = answer_to(outline_question(disk, shards))
     except Unreadable:
         return None
     disk.digests.add(found["first"], found["digests"])

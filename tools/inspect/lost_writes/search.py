@@ -38,10 +38,11 @@ from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts, refresh
 from shardkv.tools.inspect.cluster.discovery import InspectScope, discover_peers
 from shardkv.tools.inspect.cluster.event_log import read_event_log
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, answer_to
 from shardkv.tools.inspect.cluster.sibling_peers import PeerWithSiblings
+from shardkv.tools.inspect.cluster.side_by_side import Question, read_ahead
 from shardkv.tools.inspect.lost_writes.database import STEP_UPPER_BOUND, HistorySegment, KeyState, SegmentDatabase
-from shardkv.tools.inspect.lost_writes.disk_outline import DiskOutline, read_outline
+from shardkv.tools.inspect.lost_writes.disk_outline import DiskOutline, outline_question, read_outline
 from shardkv.tools.inspect.lost_writes.lineage import (
     LOSS_UNPROVEN,
     Branch,
@@ -303,16 +304,25 @@ class _LostWriteSearch:
         logs = sorted(self.logs.values(), key=lambda log: self._is_representative(log.disk))
         # Not every disk knows the cluster's number of shards. The sides are asked first.
         shards = next(filter(None, (PeerWithSiblings(log.disk.place).shards for log in reversed(logs))), None)
-        for done, log in enumerate(logs):
-            progress(done, 2 * len(logs))
-            if outline := read_outline(log.disk, shards):
-                self.outlines[log.disk.place] = outline
+        with read_ahead(outline_question(log.disk, shards) for log in logs):
+            for done, log in enumerate(logs):
+                progress(done, 2 * len(logs))
+                if outline := read_outline(log.disk, shards):
+                    self.outlines[log.disk.place] = outline
         self.past = {log.disk.place for log in logs if self._is_ancestor_log(log)}
         suspect = self._suspect_shards()
-        for done, log in enumerate(self._without_redundant_logs(logs), len(logs)):
-            progress(done, 2 * len(logs))
-            if suspect is None or suspect & shards_in(self.outlines[log.disk.place]):
-                self._replay_disk(log, shards, suspect)
+        only = None if suspect is None else sorted(suspect)
+        needed = self._without_redundant_logs(logs)
+        questions = {
+            log.disk.place: Question.of("writes", log.disk.place, shards=shards, only=only)
+            for log in needed
+            if suspect is None or suspect & shards_in(self.outlines[log.disk.place])
+        }
+        with read_ahead(questions.values()):
+            for done, log in enumerate(needed, len(logs)):
+                progress(done, 2 * len(logs))
+                if question := questions.get(log.disk.place):
+                    self._replay_disk(log, question)
 
     def _is_representative(self, disk: InspectedDisk) -> bool:
         return any(disk is side for side in self.sides.values())
@@ -481,11 +491,10 @@ class _LostWriteSearch:
             committed = max(committed, disk.later.shape.commit)
         return committed
 
-    def _replay_disk(self, log: PeerLog, shards: int | None, only: set[int] | None) -> None:
+    def _replay_disk(self, log: PeerLog, question: Question) -> None:
         disk = log.disk
         try:
-            answer = ask("writes", disk.place, shards=shards, only=None if only is None else sorted(only))
-            rows = (row for some in answer for row in some["batch"])
+            rows = (row for some in answer_to(question) for row in some["batch"])
             damage = self.database.add(disk, _gid_of_disk(disk), self._commit_index(log), rows)
         except Unreadable as error:
             damage = [error.why]

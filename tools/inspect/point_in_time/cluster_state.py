@@ -1,22 +1,20 @@
 """The keys of a cluster at a point in time, from its peers' directories or from a backup.
 
-Groups are read one after another into a temporary file. So memory holds at most one peer's window, a slow consumer pins
-no pages of a running peer, and nothing is shown before every shard has been found.
+Each group is read into a temporary file. So a reader holds at most one peer's window in memory, a slow consumer pins no
+pages of a running peer, and nothing is shown before every shard has been found.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from heapq import merge
 from itertools import repeat
 from pathlib import Path
-from tempfile import NamedTemporaryFile, TemporaryFile
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
 from shardkv.ctrler.record_table import carried_records
 from shardkv.machine.versioned import decode_row
@@ -24,11 +22,11 @@ from shardkv.store.engine import FormatMismatch
 from shardkv.store.presence import exists
 from shardkv.tools.backup.file import Header, is_backup, open_backup
 from shardkv.tools.backup.frames import BadFile
-from shardkv.tools.backup.runs import default_temp_folder
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, open_doubts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each, is_address
+from shardkv.tools.inspect.cluster.side_by_side import read_ahead
 from shardkv.tools.inspect.history.mass_writes import mass_writes_in_progress_at
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.messages.row_spool import iter_payload_offsets, write_rows
@@ -41,6 +39,7 @@ from shardkv.tools.inspect.messages.time_query import (
     format_iso_time,
 )
 from shardkv.tools.inspect.point_in_time.group_state import GroupStateReader, TimeQuery
+from shardkv.tools.inspect.point_in_time.row_files import RowFiles
 from shardkv.tools.inspect.point_in_time.shard_owners import MissingShard, authoritative_copy
 from shardkv.tools.inspect.text.formatting import format_noun_with_numbers
 from shardkv.tools.inspect.text.time_parser import LOG_TIME_SUFFIX
@@ -60,11 +59,11 @@ class KeyAt(NamedTuple):
 class ClusterAt:
     """The contents of a cluster at one point in time, or of a backup.
 
-    `copies` has the chosen copy of each requested shard, whose rows are in `file`. `header` is the header that a backup
+    `copies` has the chosen copy of each requested shard, whose rows are in `files`. `header` is the header that a backup
     of them would have. `limits` say why acknowledged writes may be missing, and `notes` are other warnings.
     """
 
-    file: IO[bytes]
+    files: RowFiles
     header: Header
     copies: dict[int, ShardAtTime] = field(default_factory=dict)
     limits: list[str] = field(default_factory=list)
@@ -72,14 +71,19 @@ class ClusterAt:
 
     def stored_rows(self, copy: ShardAtTime) -> Iterator[tuple[bytes, bytes]]:
         """Yield a shard's keys and payloads in order, including expired ones."""
-        for key, length, offset in iter_payload_offsets(self.file, copy.start, copy.end):
-            yield key, os.pread(self.file.fileno(), length, offset)
+        file = self.files.of(copy.gid)
+        for key, length, offset in iter_payload_offsets(file, copy.start, copy.end):
+            yield key, os.pread(file.fileno(), length, offset)
 
     def rows(self) -> Iterator[KeyAt]:
         """Yield the unexpired keys of all shards, in order."""
-        runs = [zip(iter_payload_offsets(self.file, one.start, one.end), repeat(one)) for one in self.copies.values()]
+        runs = [
+            zip(iter_payload_offsets(self.files.of(one.gid), one.start, one.end), repeat(one))
+            for one in self.copies.values()
+        ]
         for (key, length, offset), copy in merge(*runs):
-            version, value, expires_ms = decode_row(b"", key, os.pread(self.file.fileno(), length, offset))
+            payload = os.pread(self.files.of(copy.gid).fileno(), length, offset)
+            version, value, expires_ms = decode_row(b"", key, payload)
             if not 0 < expires_ms <= copy.time_ms:
                 yield KeyAt(key, value, version, expires_ms and expires_ms - copy.time_ms + copy.wall_ms, copy.shard)
 
@@ -100,17 +104,14 @@ def cluster_at(
     With `for_backup`, entries that are not known to be committed are applied too. The shards of the groups in `without`
     may be missing. Raises `Failure` or `OSError`.
     """
-    has_proc = sys.platform == "linux"  # then the file needs no name, and a kill leaves nothing behind
-    with (
-        TemporaryFile(dir=default_temp_folder()) if has_proc else NamedTemporaryFile(dir=default_temp_folder()) as file
-    ):
+    with ExitStack() as stack:
+        files = RowFiles(stack)
         if for_backup or not any(map(is_backup, paths)):
-            name = f"{Path('/proc/self').resolve()}/fd/{file.fileno()}" if has_proc else file.name
-            yield _ClusterQuery(paths, TimeQuery(at_ms, keys, shards or 0, name, for_backup), set(without)).read(file)
+            yield _ClusterQuery(paths, TimeQuery(at_ms, keys, shards or 0, files, for_backup), set(without)).read()
         elif len(paths) > 1 or at_ms is not None:
             fail("a backup has only one state: give it alone, and without a time", EXIT_USAGE)
         else:
-            yield _read_backup(paths[0], keys, file)
+            yield _read_backup(paths[0], keys, files)
 
 
 def _wanted_shards(keys: KeyRange, count: int) -> list[int]:
@@ -119,10 +120,11 @@ def _wanted_shards(keys: KeyRange, count: int) -> list[int]:
     return keys.shards(count)
 
 
-def _read_backup(path: Path, keys: KeyRange, file: IO[bytes]) -> ClusterAt:
+def _read_backup(path: Path, keys: KeyRange, files: RowFiles) -> ClusterAt:
+    file = files.of(0)  # a backup has no groups, so its copies have the gid 0
     try:
         with open_backup(path) as reader:
-            found, wanted = ClusterAt(file, reader.header), set(_wanted_shards(keys, reader.header.shards))
+            found, wanted = ClusterAt(files, reader.header), set(_wanted_shards(keys, reader.header.shards))
             for head, page in reader.pages():
                 if head.shard in wanted:
                     new = ShardAtTime(head.shard, time_ms=head.time_ms, wall_ms=head.wall_ms, start=file.tell())
@@ -212,8 +214,8 @@ class _ClusterQuery:
             return ""
         return "the controllers' disks have no configuration yet: if the cluster is new, ask again when it has formed"
 
-    def read(self, file: IO[bytes]) -> ClusterAt:
-        """Read the wanted shards into `file`, and choose the copy of each that counts. Raise `Failure` if one is
+    def read(self) -> ClusterAt:
+        """Read the wanted shards, and choose the copy of each that counts. Raise `Failure` if one is
         missing."""
         wanted = _wanted_shards(self._query.keys, self._query.shards)
         self._read_groups(wanted)
@@ -227,7 +229,8 @@ class _ClusterQuery:
 
         at_ms = self._query.at_ms
         end_ms = max(disk.alive_ms for disk in self._disks.values())
-        cluster = ClusterAt(file, self._backup_header(frozenset(missing), end_ms), copies, notes=self._unread)
+        header = self._backup_header(frozenset(missing), end_ms)
+        cluster = ClusterAt(self._query.files, header, copies, notes=self._unread)
         if at_ms is not None and at_ms > end_ms:
             cluster.limits.append(
                 f"the disks end at {format_iso_time(end_ms)}, so they prove nothing about {format_iso_time(at_ms)}"
@@ -246,14 +249,18 @@ class _ClusterQuery:
         return self._query.with_undecided
 
     def _read_groups(self, shards: Sequence[int]) -> None:
+        holders: list[GroupStateReader] = []
         for gid, group in self._groups.items():
             if gid in self._without:
                 continue
             # `nums` has each shard that the disk's state or log mentions.
             if any(disk.nums.keys() & shards for disk in group.disks.values()):
-                group.read()
+                holders.append(group)
             else:  # it has never had these shards
                 group.found = GroupStateAtTime()
+        with read_ahead(group.first_question() for group in holders):
+            for group in holders:
+                group.read()
 
     def _add_remarks_of_groups(self, cluster: ClusterAt) -> None:
         """Add the problems of all groups, and the limits and notes of those on which the answer depends."""

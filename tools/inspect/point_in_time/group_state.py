@@ -10,11 +10,13 @@ from pathlib import Path
 from shardkv.peer.cut_entries import format_omitted_note, list_cut_entry_files
 from shardkv.tools.common.words import pluralize
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
-from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask
+from shardkv.tools.inspect.cluster.reader_client import Unreadable, answer_to, ask
 from shardkv.tools.inspect.cluster.reading_order import ReplicaCoverage, reading_order
+from shardkv.tools.inspect.cluster.side_by_side import Question
 from shardkv.tools.inspect.messages.commit_proof import LogShape
 from shardkv.tools.inspect.messages.json_lines import MoveStepEvent, from_json
 from shardkv.tools.inspect.messages.time_query import DiskEnd, GroupStateAtTime, KeyRange, ShardAtTime, format_iso_time
+from shardkv.tools.inspect.point_in_time.row_files import RowFiles
 
 STOP_TIME_TOLERANCE_MS = 1000
 """Groups whose disks end this close together count as stopped at the same time."""
@@ -31,7 +33,7 @@ class TimeQuery:
     at_ms: int | None
     keys: KeyRange
     shards: int
-    file: str
+    files: RowFiles
     with_undecided: bool
 
 
@@ -94,8 +96,12 @@ class GroupStateReader:
     def _applies_undecided(self) -> bool:
         return self._query.with_undecided and bool(self._newest.holds(self._log_shape.last))
 
-    def _query_state(self, keys: KeyRange, index: int | None = None) -> GroupStateAtTime:
-        (row,) = ask(
+    def first_question(self) -> Question:
+        """Return the question with which `read` begins."""
+        return self._state_question(self._query.keys)
+
+    def _state_question(self, keys: KeyRange, index: int | None = None) -> Question:
+        return Question.of(
             "group_at",
             self._place,
             shards=self._query.shards,
@@ -103,9 +109,12 @@ class GroupStateReader:
             committed=self._commitment.committed_through(self._log_shape),
             with_undecided=self._applies_undecided,
             keys=[keys.start.hex(), None if keys.stop is None else keys.stop.hex(), keys.shard],
-            file=self._query.file,
+            file=self._query.files.path_for(self.gid),
             index=index,
         )
+
+    def _query_state(self, keys: KeyRange, index: int | None = None) -> GroupStateAtTime:
+        (row,) = answer_to(self._state_question(keys, index))
         return from_json(GroupStateAtTime, row)
 
     @cached_property

@@ -12,7 +12,7 @@ from shardkv.raftlog.storage import LOG_TABLES, append_entries, index_key
 from shardkv.store.directory import end_ownership, take_ownership
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.fork_server import StartRequest
-from shardkv.tools.inspect.cluster import reader_client
+from shardkv.tools.inspect.cluster import reader_client, reader_process
 from shardkv.tools.inspect.cluster.collect_facts import verify_disks
 from shardkv.tools.inspect.cluster.reader_client import MAX_PROCESS_IDS, Unreadable, ask
 from shardkv.tools.inspect.copies.export import TEMPORARY_SUFFIX, export_peer
@@ -43,12 +43,12 @@ def before_each_reader(monkeypatch, act):
     """Call `act` with the number of each reader, from 1, before it starts. Return the list of the readers' words."""
     started = []
 
-    def request(modules, words):
+    def request(modules, words, tied):
         started.append(words)
         act(len(started))
-        return StartRequest(modules, words)
+        return StartRequest(modules, words, tied=tied)
 
-    monkeypatch.setattr(reader_client, "StartRequest", request)
+    monkeypatch.setattr(reader_process, "StartRequest", request)
     return started
 
 

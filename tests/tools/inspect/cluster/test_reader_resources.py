@@ -40,7 +40,8 @@ def test_a_peer_is_not_checked_and_the_cause_is_named(peer, monkeypatch, lacks):
     monkeypatch.setenv("LACKS", lacks)
     short = ["tests.tools.inspect.cluster.starved_reader"]
     monkeypatch.setattr(
-        "shardkv.tools.inspect.cluster.reader_client.StartRequest", lambda modules, words: StartRequest(short, words)
+        "shardkv.tools.inspect.cluster.reader_process.StartRequest",
+        lambda modules, words, tied: StartRequest(short, words),
     )
     verdict = opened.verdict()
     assert any(lacks in finding.text for finding in verdict.findings)
@@ -67,6 +68,6 @@ def test_a_stopped_peer_is_read_without_a_folder_for_temporary_files(peer, monke
 def test_a_peer_is_not_checked_if_the_fork_server_has_died(peer, monkeypatch):
     opened = disks.open(peer)
     dead = SimpleNamespace(start=lambda *arguments, **options: io.BytesIO())
-    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.get_or_start_fork_server", lambda: dead)
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_process.get_or_start_fork_server", lambda: dead)
     verdict = opened.verdict()
     assert not verdict.suspects and any("did not start, or" in finding.text for finding in verdict.findings)

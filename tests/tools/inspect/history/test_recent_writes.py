@@ -374,7 +374,8 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
         for number in range(10):
             await kv.put(f"key/{number}", b"")
 
-    def ask(verb, place, **options):
+    def answer_to(question):
+        verb, (place,), options = question
         if failed and not others_answer and place.name.startswith("server-1-"):
             raise reader_client.Unreadable(place, "no answer", 3)
         for page in reader_client.ask(verb, place, **options):
@@ -385,7 +386,7 @@ def test_writes_count_once_if_a_peer_fails_in_the_middle_of_its_answer(tmp_path,
 
     failed = []
     folder = run_write_scenario(tmp_path, story, replicas=3)
-    monkeypatch.setattr("shardkv.tools.inspect.history.write_runs.ask", ask)
+    monkeypatch.setattr("shardkv.tools.inspect.history.write_runs.answer_to", answer_to)
     runs, _ = listed_runs(folder, code=0 if others_answer else 3)
     assert failed and totals(runs) == [10, 0, 0]
 

@@ -4,6 +4,7 @@ readers."""
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 from collections.abc import Callable
@@ -190,7 +191,7 @@ def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeyp
     peer = PeerBuilder(0, [made(index) for index in range(2, last + 1)], commit=last).write(tmp_path)
     alone = list(reader.read_log_text_blocks(peer, "jsonl"))
     monkeypatch.setattr(reader, "SINGLE_READER_MAX_ENTRIES", 0)
-    monkeypatch.setattr(reader.os, "cpu_count", lambda: 3)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 3)
     together = list(reader.read_log_text_blocks(peer, "jsonl"))
     assert together == alone and sum(len(block["text"].splitlines()) for block in together) == last
     assert together[-1]["through"] == together[-1]["last"] == last

@@ -213,7 +213,7 @@ def test_nothing_is_left_where_the_state_was_made(
     assert run("replay", directory, "--to-index", "applied")[0] == 0
 
     dies = StartRequest(["tests.tools.inspect.dying_reader"])
-    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_client.StartRequest", lambda modules, words: dies)
+    monkeypatch.setattr("shardkv.tools.inspect.cluster.reader_process.StartRequest", lambda modules, words, tied: dies)
     code, _, err = run("replay", directory, "--to-index", "applied")
     assert code == 3 and "killed the reader with SIGKILL" in err
     assert not list(room.iterdir())

@@ -85,9 +85,9 @@ def test_one_process_reads_traces_until_a_failure_or_unknown_compacted_entries(t
     gone = tmp_path / "gone"
     compacted = PeerBuilder(0, LOG, 8, gid=2, compact=LogId(2, 4)).write(tmp_path)
     alone = [peer_traces.read_trace(place) for place in (a, b, c, compacted)]
-    with mock.patch.object(peer_traces, "ask", wraps=peer_traces.ask) as ask:
+    with mock.patch.object(peer_traces, "answer_to", wraps=peer_traces.answer_to) as ask:
         traces, code = peer_traces.read_traces([a, b, gone, c, compacted])
-    assert [call.args[1] for call in ask.call_args_list] == [a, gone, c, compacted]
+    assert [call.args[0].places[0] for call in ask.call_args_list] == [a, gone, c, compacted]
     assert code == 3
     assert [vars(one) | {"digests": None} for one in traces] == [vars(one) | {"digests": None} for one in alone]
 

@@ -1,0 +1,232 @@
+"""Readers that start early change no answer, stay within their limits, and end with their command."""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from shardkv.tools.cluster.fork_server import StartRequest
+from shardkv.tools.inspect.cluster import reader_client, reader_process, side_by_side
+from shardkv.tools.inspect.cluster.reader_client import answer_to
+from shardkv.tools.inspect.cluster.side_by_side import Question, is_worth_own_reader, read_ahead
+from tests.support.processes import has_ended
+from tests.support.waiting import until
+from tests.tools.inspect.helpers import all_records, run
+from tests.tools.inspect.small_peer import damage_record, make_peer
+
+SCRIPTED = "tests.tools.inspect.cluster.scripted_reader"
+MORE_THAN_A_PIPE = 3000
+"""A number of lines."""
+
+
+class Readers:
+    """Records the readers: all that have `started`, the `unasked` ones, and the verbs of those that began `early`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.started, self.unasked, self.early = [], [], set()
+        self.most_unasked = self.most_working = 0
+        really_start, really_take = side_by_side.ReaderProcess, reader_client.reader_for
+
+        def start(*question, **options):
+            self.started.append(reader := really_start(*question, **options))
+            self.unasked.append(reader)
+            self.most_unasked = max(self.most_unasked, len(self.unasked))
+            working = [one for one in self.started if not one.has_sent_all and not one.answer_pipe.closed]
+            self.most_working = max(self.most_working, len(working))
+            return reader
+
+        def take(question):
+            waiting = list(self.unasked)
+            self.unasked.remove(reader := really_take(question))
+            if reader in waiting:
+                self.early.add(question.verb)
+            return reader
+
+        monkeypatch.setattr(side_by_side, "ReaderProcess", start)
+        monkeypatch.setattr(reader_client, "reader_for", take)
+
+
+def make_all_disks_large(monkeypatch: pytest.MonkeyPatch, cores: int) -> Readers:
+    monkeypatch.setattr(side_by_side, "LARGE_DISK_BYTES", 0)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: cores)
+    return Readers(monkeypatch)
+
+
+@pytest.fixture
+def scripted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        reader_process, "StartRequest", lambda _, words, tied: StartRequest([SCRIPTED], words, tied=tied)
+    )
+
+
+def script(**options: object) -> Question:
+    return Question.of("any", "nowhere", **options)
+
+
+def numbers(question: Question) -> list[int]:
+    return [row["number"] for row in answer_to(question)]
+
+
+def process_in(file: Path) -> psutil.Process:
+    until(file.exists)
+    return psutil.Process(int(file.read_text()))
+
+
+# --- the commands ----------------------------------------------------------------------------------------------------
+
+EARLY_VERBS_BY_COMMAND = {
+    "verdict": {"verify"},
+    "log --outcomes": {"skim", "log"},
+    "log --last 5 --json": {"skim", "log"},
+    "history": {"write_counts"},
+    "history ttl/1": {"history", "skim", "batches"},
+    "timeline": {"trace"},
+    "diff --group 1": {"trace"},
+    "scan --at end": {"group_at"},
+    "lost": {"outline"},
+    "info": {"info"},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", EARLY_VERBS_BY_COMMAND)
+def test_a_command_says_the_same_with_early_readers_and_uses_each(used_disks, monkeypatch, command: str) -> None:
+    verb, *rest = command.split()
+    serial = run(verb, used_disks.folder, *rest)
+    readers = make_all_disks_large(monkeypatch, cores=3)
+    assert run(verb, used_disks.folder, *rest) == serial and serial[1]
+    assert readers.early >= EARLY_VERBS_BY_COMMAND[command]
+    assert not readers.unasked, "an announcement differs from its question"
+
+
+@pytest.mark.slow
+def test_damage_is_reported_in_the_same_order_with_early_readers(used_disks, monkeypatch) -> None:
+    for name in ("server-1-1", "server-2-0"):
+        peer = used_disks.folder / name
+        damage_record(peer, "log", "entries", all_records(peer)["log", "entries"][-2][0])
+    os.truncate(used_disks.folder / "server-1-2" / "state" / "data.mdb", 100)
+    commands = [(verb, used_disks.folder) for verb in ("verify", "log", "timeline")]
+    serial = [run(*command) for command in commands]
+    make_all_disks_large(monkeypatch, cores=3)
+    assert [run(*command) for command in commands] == serial and all(code == 1 for code, _, _ in serial)
+
+
+@pytest.mark.medium
+def test_small_disks_share_one_reader(tmp_path, monkeypatch) -> None:
+    peers = [make_peer(tmp_path / name) for name in "abc"]
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
+    readers = Readers(monkeypatch)
+    run("verify", *peers)
+    assert len(readers.started) == 1
+
+
+def test_neither_an_address_nor_a_single_core_is_worth_another_reader(tmp_path, monkeypatch) -> None:
+    make_all_disks_large(monkeypatch, cores=2)
+    assert is_worth_own_reader(tmp_path) and not is_worth_own_reader("localhost:1")
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 1)
+    assert not is_worth_own_reader(tmp_path)
+
+
+# --- the limits ------------------------------------------------------------------------------------------------------
+
+
+def test_a_long_early_answer_does_not_wait_for_its_turn(tmp_path, monkeypatch, scripted) -> None:
+    make_all_disks_large(monkeypatch, cores=2)
+    done = str(tmp_path / "done")
+    questions = [script(after=done, lines=1), script(lines=MORE_THAN_A_PIPE, then=done)]
+    with read_ahead(questions):
+        assert [*map(numbers, questions)] == [[0], [*range(MORE_THAN_A_PIPE)]]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("cores", "most_working"), [(2, 2), (64, side_by_side.MAX_READER_PROCESSES)])
+def test_few_readers_work_and_few_answers_wait(tmp_path, monkeypatch, scripted, cores: int, most_working: int) -> None:
+    readers = make_all_disks_large(monkeypatch, cores)
+    limit = side_by_side.MAX_EARLY_ANSWERS
+    others = [script(lines=1, then=str(tmp_path / str(number))) for number in range(1, limit + 4)]
+    questions = [script(after=str(tmp_path / str(limit)), lines=1), *others]
+    with read_ahead(questions):
+        assert [*map(numbers, questions)] == [[0]] * len(questions)
+    assert (readers.most_working, readers.most_unasked) == (most_working, limit)
+
+
+@pytest.mark.parametrize("lack", ["limit", "folder", "space"])
+def test_an_early_answer_without_room_waits_in_its_pipe(tmp_path, monkeypatch, scripted, lack: str) -> None:
+    def no_folder(**options):
+        raise OSError(errno.ENOENT, "no folder")
+
+    if lack == "limit":
+        monkeypatch.setattr(reader_process, "MAX_SPOOLED_BYTES", 1)
+    elif lack == "folder":
+        monkeypatch.setattr(reader_process, "TemporaryFile", no_folder)
+    else:
+        (file := tmp_path / "unwritable").touch()
+        monkeypatch.setattr(reader_process, "TemporaryFile", lambda buffering: file.open("rb", buffering))
+    readers = make_all_disks_large(monkeypatch, cores=2)
+    with read_ahead([question := script(lines=MORE_THAN_A_PIPE)]):
+        until(lambda: side_by_side.serve_early_readers(None) or not readers.started[0].can_spool)
+        assert not readers.started[0].has_sent_all
+        assert numbers(question) == [*range(MORE_THAN_A_PIPE)]
+    assert len(readers.started) == 1
+
+
+# --- the end ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("passed_over", [False, True])
+def test_the_reader_of_a_question_that_is_not_asked_ends(tmp_path, monkeypatch, scripted, passed_over: bool) -> None:
+    make_all_disks_large(monkeypatch, cores=2)
+    with read_ahead([script(then=str(tmp_path / "pid"), hangs=True), later := script(lines=2)]):
+        assert numbers(script(lines=1)) == [0]
+        reader = process_in(tmp_path / "pid")
+        if passed_over:
+            assert numbers(later) == [0, 1]
+            until(lambda: has_ended(reader))
+    until(lambda: has_ended(reader))
+
+
+HANGING_COMMAND = f"""
+import json, os, sys
+from shardkv.tools.cli.main import main
+from shardkv.tools.inspect.cluster import reader_process, side_by_side
+side_by_side.LARGE_DISK_BYTES, os.process_cpu_count, real = 0, lambda: 2, reader_process.StartRequest
+options = lambda place: json.dumps(dict(then=place + ".pid", hangs=True))
+reader_process.StartRequest = lambda _, words, tied: real([{SCRIPTED!r}], ["any", options(words[2])], tied=tied)
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["Ctrl-C", "SIGINT", "SIGKILL"])
+def test_no_process_outlives_the_command(tmp_path, end: str) -> None:
+    peers = [make_peer(tmp_path / name) for name in "ab"]
+    (temporary := tmp_path / "tmp").mkdir()
+    with subprocess.Popen(
+        [sys.executable, "-c", HANGING_COMMAND, "inspect", "verify", *peers],
+        env=os.environ | {"TMPDIR": str(temporary)},
+        stderr=subprocess.PIPE,
+        start_new_session=True,
+    ) as command:
+        try:
+            readers = [process_in(peer.with_suffix(".pid")) for peer in peers]
+            family = psutil.Process(command.pid).children(recursive=True)
+            assert set(readers) < set(family)
+            if end == "Ctrl-C":
+                os.killpg(command.pid, signal.SIGINT)
+            else:
+                command.send_signal(signal.Signals[end])
+            until(lambda: all(map(has_ended, family)))
+            assert not command.communicate()[1].strip()
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(command.pid, signal.SIGKILL)
+    if end != "SIGKILL":
+        assert command.returncode == 130 and not [*temporary.iterdir()]
