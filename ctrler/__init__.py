@@ -30,6 +30,7 @@ They use these modules:
     record_table    says how each record is decoded, and whether a backup, a rebuild or a recovery carries it
     record_words    describes each record for `shardkv inspect`
     records         reads the records, writes them conditionally, and stores the outcomes of requests
+    routing         reads the configuration and the groups' addresses from a view of the store
     authors         decides whether the log names a request's caller or the leader as the author of a record
     running_change  reads and updates the record `next` while the shards move
     move_types      defines a move, the step that the status shows, and the errors that end an attempt

@@ -39,9 +39,8 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, assert_never
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
-from shardkv.client.session import decode_get_reply, result_of
 from shardkv.config import MAX_CONFIG_NUM, MAX_GID, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.authors import current_author
@@ -61,6 +60,7 @@ from shardkv.raftlog.machine import (
 from shardkv.wire.limits import checked_config_num, checked_int, checked_shard
 from shardkv.wire.protocol import Method, Put, checked_identity, encode_command
 from shardkv.wire.replies import OK_FIELD_COUNT_BY_METHOD, Versioned, decode_reply, version_number_of
+lazy from shardkv.client.session import decode_get_reply, result_of  # which loads Trio
 
 if TYPE_CHECKING:  # a controller restarts faster without it
     from shardkv.client.api import Client

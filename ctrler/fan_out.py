@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import ceil
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.errors import Refused, Unavailable
 

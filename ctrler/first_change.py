@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import RECORD_FORMAT_VERSION, unpack_record

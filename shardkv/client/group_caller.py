@@ -24,7 +24,7 @@ from math import inf
 from random import Random
 from typing import Any, NamedTuple
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.raftlog.codec import CodecError

@@ -29,7 +29,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.client.group_caller import (
     ATTEMPT_TIMEOUT_S,

@@ -19,7 +19,7 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import NamedTuple
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.raftlog.machine import ReplicatedStateMachine
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.store.directory import chown_new_paths_like_parent, sync_directory
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.peer.atomic_file import RunSync, write_file_atomically
 from shardkv.places import EPOCH_FILE, GROUP_RETIRED_FILE

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
 from shardkv.errors import Refused, Unavailable
@@ -99,9 +99,7 @@ class TokenListRefresher:
         """Return how old the list may be: the time since the controllers last sent it, or since the start."""
         return trio.current_time() - self._heard
 
-    async def run(
-        self, trouble: Callable[[str], None], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
-    ) -> None:
+    async def run(self, trouble: Callable[[str], None], task_status: trio.TaskStatus[None] | None = None) -> None:
         """Fetch the list of tokens periodically, forever. Raises `Retired`.
 
         `trouble` is called when the list gets too old, and when it is fresh again. The task counts as started once all
@@ -109,7 +107,8 @@ class TokenListRefresher:
         """
         self._load()
         why = await self._fetch_grants(0.0)
-        task_status.started()
+        if task_status is not None:  # the usual default, TASK_STATUS_IGNORED, would load Trio with this module
+            task_status.started()
         await trio.sleep(0.0 if why else TOKEN_POLL_INTERVAL_S)
         initial_backoff_s.set(BACKOFF_RANGE_S[1])  # nobody waits for the list, and all peers of a cluster ask for it
         has_warned = False

@@ -17,7 +17,7 @@ from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import RequestState
 from shardkv.ctrler.config_store import CLEANUP_KEY, unpack_cleanup
 from shardkv.ctrler.directory import server_names
-from shardkv.ctrler.service import _read_record, read_routing
+from shardkv.ctrler.routing import read_record, read_routing
 from shardkv.errors import Maybe, Refused, Unavailable, flatten_exception_group
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.common.scheduler import seeded_scheduler
@@ -220,7 +220,7 @@ class ChangeRun:
         assert leader.server is not None
         routing, cleaned = (
             read_routing(leader.server.machine, view, self.shards),
-            _read_record(leader.server.machine, view, CLEANUP_KEY),
+            read_record(leader.server.machine, view, CLEANUP_KEY),
         )
         return (
             routing.next is None

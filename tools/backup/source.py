@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-import trio
+lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.client.group_caller import ATTEMPT_TIMEOUT_S
 from shardkv.machine import versioned

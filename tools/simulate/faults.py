@@ -16,7 +16,7 @@ from random import Random
 
 import trio
 
-from shardkv.ctrler.service import read_routing
+from shardkv.ctrler.routing import read_routing
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State

@@ -17,6 +17,7 @@ from shardkv.tools.cluster.files.token_files import new_token
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.inspect.verbs import VERBS
 
 pytestmark = pytest.mark.real_starts
 
@@ -100,6 +101,14 @@ def test_a_controller_loads_what_an_emergency_needs_but_no_client_of_keys() -> N
 @pytest.mark.parametrize("module", ["cli.inspect.group_commands", "inspect.verdict.run_checks"])
 def test_inspect_leaves_the_slow_imports_to_its_readers(module: str) -> None:
     assert not loaded_by(f"shardkv.tools.{module}") & {"trio", "shardkv.store.lmdb_engine", "shardkv.peer.settings"}
+
+
+@pytest.mark.medium
+@pytest.mark.process
+def test_the_readers_of_inspect_load_neither_trio_nor_a_peer() -> None:
+    queries = {f"shardkv.tools.inspect.{spec.function.partition(':')[0]}" for spec in VERBS.values()}
+    for_controllers = ("shardkv.ctrler.routing", "shardkv.ctrler.record_table")
+    assert not loaded_by(", ".join([*queries, *for_controllers])) & {"trio", "shardkv.raftlog.node"}
 
 
 @pytest.mark.medium

@@ -75,7 +75,7 @@ def count_later_controller_renewals(head: PeerSummary, heads: Iterable[PeerSumma
     later = [incarnation for incarnation in same if incarnation > head.incarnation]
     if not later:
         return 0
-    from shardkv.ctrler.first_change import is_renewed_incarnation  # which loads Trio
+    from shardkv.ctrler.first_change import is_renewed_incarnation  # which takes long to load
 
     return sum(map(is_renewed_incarnation, later))
 

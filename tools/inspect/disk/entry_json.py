@@ -224,7 +224,7 @@ def _describe_custom_command(data: bytes, style: DisplayStyle) -> Row:
 
 def _record_fields(put: Put) -> Row:
     """Return {record, num}: the kind of the controllers' record that `put` writes, and the number of its change."""
-    from shardkv.ctrler.record_table import decode_record  # which loads Trio
+    from shardkv.ctrler.record_table import decode_record  # which takes long to load
 
     with suppress(CodecError):
         if record := decode_record(put.key, put.value):

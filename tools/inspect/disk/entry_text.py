@@ -394,7 +394,7 @@ class _ControllerRecordFormatter:
     describe only what has changed."""
 
     def __init__(self) -> None:
-        from shardkv.ctrler.record_table import decode_record  # which loads Trio
+        from shardkv.ctrler.record_table import decode_record  # which takes long to load
 
         self._decode = decode_record
         self._earlier: dict[str, Any] = {}

@@ -41,7 +41,7 @@ def mask_token_verifiers(value: bytes) -> bytes:
     In a list of tokens, each verifier is replaced by a text of the same length with the token's id, because anyone who
     has a verifier can impersonate a server.
     """
-    from shardkv.ctrler.config_store import pack_grants, unpack_grants  # which loads Trio
+    from shardkv.ctrler.config_store import pack_grants, unpack_grants  # which takes long to load
 
     with suppress(CodecError):
         return pack_grants(

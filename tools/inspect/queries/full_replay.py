@@ -232,7 +232,7 @@ class FullReplay:
             self._held.close()
 
     def _exports(self, here: PeerExtent) -> list[Path]:
-        from shardkv.peer.exports import kept_exports  # which loads Trio
+        from shardkv.peer.exports import kept_exports  # which takes long to load
 
         if self._export is not None:
             return [self._export]

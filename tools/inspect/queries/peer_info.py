@@ -200,7 +200,7 @@ def _group_addresses(peer: OpenPeer) -> list[tuple[int, list[str]]] | None:
 
     A group that has reported none gets the addresses in the configuration, which date from its join.
     """
-    from shardkv.ctrler.config_store import (  # which loads Trio
+    from shardkv.ctrler.config_store import (  # which takes long to load
         CURRENT_CONFIG_KEY,
         addresses_key,
         unpack_addresses_and_identity,
@@ -245,7 +245,7 @@ def committed_configuration(peer: OpenPeer) -> Row:
 def configuration_fields_of_state(now: StateView, shards: int | None) -> Row:
     """Return {num, next, json} for the controller state `now`: the number of the current configuration, the number of
     an unfinished change, and the configuration as JSON."""
-    from shardkv.ctrler.service import describe_configuration  # which imports all of a peer
+    from shardkv.ctrler.routing import describe_configuration  # which takes long to load
 
     found = describe_configuration(now.txn, shards or NSHARDS)
     # Configuration 0 is made up from the number of shards alone. If that is a guess, it is not shown.

@@ -170,7 +170,7 @@ def _export_for_verifying_state(peer: OpenPeer, here: PeerExtent, index: int) ->
     Return None if there is no such export, or if `index` is not the stored state's index. Without an export, the stored
     state would just be compared with itself.
     """
-    from shardkv.peer.exports import kept_exports  # which loads Trio
+    from shardkv.peer.exports import kept_exports  # which takes long to load
 
     # The log cannot continue an export from before its base. One as of `index` would leave nothing to replay.
     earlier = [path for number, path in kept_exports(peer.directory).items() if here.base.index <= number < index]

@@ -13,7 +13,7 @@ from shardkv.tools.inspect.messages.commit_proof import CommitStatus
 from shardkv.tools.inspect.messages.configs import Configuration, TimedMove, configuration_from_record
 from shardkv.tools.inspect.messages.json_lines import ConfigRecord, MoveStepEvent, RepairsRecorded, from_json
 from shardkv.tools.inspect.text.formatting import escape_unprintable
-lazy from shardkv.ctrler.repairs import REBUILD_KIND  # which loads Trio
+lazy from shardkv.ctrler.repairs import REBUILD_KIND  # which takes long to load
 
 CANCEL_REASON_TEXTS = {
     "yes": "by an operator",
