@@ -113,6 +113,19 @@ def test_the_readers_of_inspect_load_neither_trio_nor_a_peer() -> None:
 
 @pytest.mark.medium
 @pytest.mark.process
+def test_inspect_starts_its_fork_server_before_it_loads_the_subcommand(tmp_path: Path) -> None:
+    program = (
+        "import sys; from shardkv.tools.cli.main import main; "
+        "sys.addaudithook(lambda event, _: event == 'subprocess.Popen' and print(*sys.modules)); main()"
+    )
+    command = [sys.executable, "-P", "-c", program, "inspect", "verify", str(tmp_path)]
+    modules = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
+    assert "shardkv.tools.cli.inspect.commands" in modules
+    assert "shardkv.tools.cli.inspect.verdict_commands" not in modules
+
+
+@pytest.mark.medium
+@pytest.mark.process
 def test_the_redis_port_loads_at_its_start_what_its_client_would_load_later() -> None:
     assert "shardkv.client.compare" in loaded_by("shardkv.redis.server")
 

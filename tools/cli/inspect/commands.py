@@ -22,6 +22,7 @@ import click
 from shardkv.errors import Unavailable
 from shardkv.tools.cli.common import LazyGroup, print_json, resolve_addresses_and_token, run_with_cluster
 from shardkv.tools.cli.streams import rich_console
+from shardkv.tools.cluster.fork_server import preload_reader_modules
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.text.formatting import Row
@@ -86,6 +87,7 @@ class _InspectGroup(LazyGroup):
         If it is given `--dir`, which most commands outside of `inspect` accept, explain that the directory is an
         argument here.
         """
+        preload_reader_modules()  # while this process loads the subcommand
         try:
             super().invoke(ctx)
         except SystemExit as end:
