@@ -11,7 +11,10 @@ def without_collections() -> Iterator[None]:
     try:
         yield
     finally:
-        # This makes them old at once. Otherwise the next two collections would go through all of them.
-        gc.freeze()
-        gc.unfreeze()
+        make_all_objects_old()  # or the next two collections would go through all of them
         gc.enable()
+
+
+def make_all_objects_old() -> None:
+    gc.freeze()
+    gc.unfreeze()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import inspect
 import re
 import subprocess
 import sys
 import warnings
 from contextlib import nullcontext, suppress
-from functools import wraps
+from functools import partial, wraps
 from unittest import mock
 
 import pytest
@@ -28,6 +29,7 @@ from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.peer_exits import PeerExit
 from shardkv.tools.testkit.harness.scenario import judge_peer_exits
 from shardkv.tools.testkit.harness.watchdog import find_peer_processes, kill_peers
+from tests.garbage import make_all_objects_old, without_collections
 from tests.support.inner_pytest import failure_reports, run_test_file
 from tests.support.pages import ROOT
 
@@ -68,6 +70,28 @@ def test_dropped_and_kept_calls_are_reported_under_any_warning_filter(action, me
         with pytest.warns(RuntimeWarning, match="never awaited"):
             Service().plain()
     assert reported == 2 * [f"plain() had no effect: it needs `await` ({__file__}:{line})"]
+
+
+@pytest.mark.parametrize(
+    "age", [partial(gc.collect, 0), partial(gc.collect, 1), make_all_objects_old], ids=["young", "old", "unfrozen"]
+)
+def test_a_kept_call_is_reported_in_any_generation_of_the_garbage_collector(age):
+    reported = []
+    awaits = MissingAwaitDetector(reported.append)
+    with awaits.watching():
+        _kept = awaits.watch(Service()).plain()
+        age()
+        awaits.watch(Service())
+    assert len(reported) == 1
+
+
+def test_the_search_for_kept_calls_skips_what_is_older_than_the_first_target(monkeypatch):
+    monkeypatch.setattr(gc, "get_objects", get_objects := mock.Mock(wraps=gc.get_objects))
+    awaits = MissingAwaitDetector(pytest.fail)
+    with without_collections(), awaits.watching():
+        make_all_objects_old()  # as the start of a world does
+        awaits.watch(Service())
+    assert get_objects.call_args_list == [mock.call(0), mock.call(1)]
 
 
 HARMED = """
