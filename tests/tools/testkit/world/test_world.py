@@ -14,7 +14,10 @@ import tempfile
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from time import monotonic as imported_by_name
 from typing import Any
@@ -24,6 +27,7 @@ import trio
 import trio.testing
 
 from shardkv.tools.testkit.world import NotSimulated, World
+from shardkv.tools.testkit.world import world as world_module
 from tests.garbage import without_collections
 
 nap = vars(time)["sleep"]
@@ -287,3 +291,27 @@ def test_a_world_keeps_no_object_of_its_caller_alive() -> None:
     gc.collect()
     with without_collections():
         assert tuple(World(seed).run(trio.lowlevel.checkpoint) for seed in (1, 2)) == (None, None)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("blocks", "collecting", "is_freed"),
+    [
+        ((100, 140, 160), nullcontext, True),
+        ((200, 100, 160), nullcontext, True),
+        ((100, 120, 140), nullcontext, False),
+        ((100, 140, 160), without_collections, False),
+    ],
+)
+def test_ended_worlds_are_freed_when_the_heap_has_grown_by_half(
+    monkeypatch: pytest.MonkeyPatch, blocks: tuple[int, ...], collecting: Callable[[], Any], is_freed: bool
+) -> None:
+    monkeypatch.setattr(world_module, "_ended_worlds", world_module._EndedWorldCollector())
+    ended = []
+    with collecting():
+        for count in blocks:
+            monkeypatch.setattr(sys, "getallocatedblocks", partial(int, count))
+            world = World()
+            world.run(trio.lowlevel.checkpoint)
+            ended.append(weakref.ref(world.net))
+    assert (ended[0]() is None) == is_freed
