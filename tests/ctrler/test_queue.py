@@ -14,7 +14,8 @@ from shardkv.ctrler.first_change import RESTORE_IN_PROGRESS_KEY, pack_restore_in
 from shardkv.ctrler.leader_loop import IDLE_POLL_S, MAX_CLEANUP_RETRY_S
 from shardkv.ctrler.methods import METHODS, ControllerMethod
 from shardkv.ctrler.repairs import RECOVERY_KIND, REPAIRS_KEY
-from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN, describe_configuration
+from shardkv.ctrler.routing import describe_configuration
+from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN
 from shardkv.peer.calls import ArgumentChecker
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Unknown

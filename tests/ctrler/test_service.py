@@ -12,7 +12,8 @@ from shardkv.client.api import make_group_client
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY
 from shardkv.ctrler.methods import ControllerMethod
-from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN, describe_configuration
+from shardkv.ctrler.routing import describe_configuration
+from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN
 from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 from click.testing import CliRunner
 
-from shardkv.ctrler.service import describe_configuration
+from shardkv.ctrler.routing import describe_configuration
 from shardkv.machine.shards import State, shard_key_prefix
 from shardkv.machine.versioned import decode_row, rows_from
 from shardkv.store.records import prefix_stop

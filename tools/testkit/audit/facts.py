@@ -9,7 +9,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from shardkv.config import NSHARDS
-from shardkv.ctrler.service import describe_configuration
+from shardkv.ctrler.routing import describe_configuration
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.raftlog.machine import StateMachine
