@@ -1,5 +1,6 @@
 """The runs of a sweep in forks: the results are those of a serial sweep, and a fork hides nothing."""
 
+import ctypes
 import re
 import signal
 import subprocess
@@ -33,10 +34,16 @@ async def body(world):
 """
 
 
+PATIENT = """
+from shardkv.tools.pytest_plugin.parallel import runner
+runner.LEAST_PATIENCE_S = runner.TIMEOUT_PATIENCE_S = 600
+"""
+
+
 def run_suite(folder, text, *options, conftest="", others=False):
     folder.mkdir(exist_ok=True)
     (folder / "test_suite.py").write_text(HEAD + text)
-    (folder / "conftest.py").write_text(conftest)
+    (folder / "conftest.py").write_text(PATIENT + conftest)
     return run_pytest(folder, "-v", *options, others=others).stdout
 
 
@@ -47,13 +54,22 @@ def processes_of(said):
 
 def comparable(said):
     """pytest's output without what differs between any two runs, and without the lines on processes."""
-    said = re.sub(r"^  (\d+ runs in up to|one process, because).*\n", "", said, flags=re.MULTILINE)
+    said = re.sub(r"^  (\d+ runs? passed in up to|one process, because).*\n", "", said, flags=re.MULTILINE)
     return re.sub(r"/\S+|0x[0-9a-f]+| in [0-9.]+s.*|^=+| =+$", "", said, flags=re.MULTILINE)
 
 
 SWEEPS = """
-import logging, tempfile, warnings
+import atexit, logging, tempfile, warnings
 from shardkv.testing import start_cluster
+
+class Proxy:  # as in Flask and wrapt
+    __module__ = property(lambda self: "other")
+    def __length_hint__(self):
+        raise RuntimeError("outside of a request")
+
+PROXY, UNUSED = Proxy(), open("unused", "w")
+UNUSED.write("at the import")
+atexit.register(UNUSED.close)
 
 async def save():
     with open("new", "wb") as file:
@@ -116,9 +132,9 @@ def test_forks_give_the_output_of_a_serial_sweep(tmp_path):
         text in serial for text in ("1 failed, 3 passed", "only in one run", "it skips itself", "restarts fully")
     )
     assert set(processes_of(serial).values()) == {"one process, because that was asked for"}
-    assert [bool(re.fullmatch(r"\d+ runs in up to 3 forks", one)) for one in processes_of(parallel).values()] == [
-        True
-    ] * 4
+    assert [
+        bool(re.fullmatch(r"\d+ runs passed in up to 3 forks", one)) for one in processes_of(parallel).values()
+    ] == [True] * 4
 
 
 EFFECTS = {
@@ -137,7 +153,18 @@ EFFECTS = {
     "MEMORY.execute('INSERT INTO t VALUES (1)')": "changes test_suite.MEMORY",
     "conftest.SEEN.append(run)": "changes conftest.SEEN",
     "given.append(run)": "changes a parameter of the test",
-    "setattr(request.config, 'last', run)": "changes an attribute of pytest's `config`",
+    "setattr(request.config, 'last', run)": "changes `last` of pytest's Config",
+    "setattr(request.node, 'last', run)": "changes `last` of pytest's Function",
+    "request.node.stash.setdefault(KEY, [])": "changes `stash[KEY]` of pytest's Function",
+    "request.applymarker(pytest.mark.filterwarnings('default'))": "changes `own_markers` of pytest's Function",
+    "request.session.addfinalizer(int)": "changes the finalizers of its class, module or session",
+    "record_testsuite_property('run', run)": "changes the properties of the test suite",
+    "logging.getLogger('audit').error(run)": "changes the logger `audit`",
+    "logging.getLogger('new').setLevel(1)": "changes the logger `new`",
+    "HASH.update(b'x')": "changes test_suite.HASH",
+    "VARIABLE.set(run)": "changes test_suite.VARIABLE",
+    "atexit.register(int)": "registers an exit handler",
+    "sqlite3.connect('file:uri?mode=rwc', uri=True).close()": "changes FOLDER/uri",
     "os.environ.update(LAST=run)": "changes os.environ",
     "__import__('helper')": "changes the loaded modules, by importing helper",
     "request.getfixturevalue('wide')": "sets up the fixture `wide`, which outlives it",
@@ -153,12 +180,15 @@ EFFECTS = {
     "socket.create_server(('127.0.0.1', 0)).close()": "uses the real network",
 }
 EFFECTS_SUITE = f"""
-import io, itertools, logging, random, socket, sqlite3, subprocess, unittest.mock, conftest, lmdb
+import atexit, contextvars, hashlib, io, itertools, logging.handlers
+import random, socket, sqlite3, subprocess, unittest.mock, conftest, lmdb
 class Shop:
     sold = 0
 HERE, SEEN, SHOP, RENAMED, MOCK = pathlib.Path.cwd(), [], Shop(), {{"old": 1}}, unittest.mock.Mock()
 NUMBERS, RANGE, DICE, BYTES, TEXT = itertools.count(), iter(range(9)), random.Random(), bytearray(), io.StringIO()
 (MEMORY := sqlite3.connect(":memory:")).execute("CREATE TABLE t (x)")
+KEY, HASH, VARIABLE = pytest.StashKey(), hashlib.sha256(), contextvars.ContextVar("x")
+logging.getLogger("audit").addHandler(logging.handlers.BufferingHandler(9))
 OPEN = os.open("open", os.O_WRONLY | os.O_CREAT)
 logging.getLogger("shop").addHandler(logging.FileHandler("log"))
 
@@ -175,7 +205,7 @@ def wide():
 
 @pytest.mark.parametrize("effect, given", [(one, []) for one in {list(EFFECTS)}], ids=range({len(EFFECTS)}))
 @pytest.mark.sim_sweep
-def test_effect(world, effect, given, request, tmp_path):
+def test_effect(world, effect, given, request, tmp_path, record_testsuite_property):
     if (run := world.run(body, world)) == "2:lost":  # neither the first run nor the first in a fork
         eval(effect)
 
@@ -189,7 +219,9 @@ def test_each_effect_has_happened_once():
 @pytest.mark.slow
 def test_a_run_that_leaves_something_behind_makes_the_sweep_serial(tmp_path):
     (tmp_path / "helper.py").touch()
-    said = run_suite(tmp_path, EFFECTS_SUITE, "--sim-jobs=2", "--basetemp=base", conftest="SEEN = []")
+    said = run_suite(
+        tmp_path, EFFECTS_SUITE, "--sim-jobs=2", "--basetemp=base", "--junit-xml=report.xml", conftest="SEEN = []"
+    )
     assert f"{len(EFFECTS) + 1} passed" in said and "repeated" not in said, said
     found = processes_of(said.replace(str(tmp_path), "FOLDER"))
     reasons = [found[f"test_effect[{number}]"].partition("because a run ")[2] for number in range(len(EFFECTS))]
@@ -197,7 +229,24 @@ def test_a_run_that_leaves_something_behind_makes_the_sweep_serial(tmp_path):
 
 
 TROUBLE = """
-import select
+import gc, select, sqlite3, warnings
+
+class Garbage:
+    def __del__(self):
+        warnings.warn("late") if self.warns else 1 / 0
+
+@pytest.mark.sim_sweep
+def test_attach(world):
+    if world.run(body, world) == "2:lost":
+        (db := sqlite3.connect(":memory:")).executescript("ATTACH 'other' AS other; CREATE TABLE other.t (x)")
+        db.close()
+        os.remove("other")
+
+@pytest.mark.timeout(600, func_only=True, method="signal")
+@pytest.mark.sim_sweep
+def test_own_timeout(world):
+    if world.run(body, world) == "2:lost" and os.getpid() != PYTEST:
+        signal.raise_signal(signal.SIGALRM)
 
 @pytest.mark.parametrize("trouble", ["fails", "dies", "hangs"])
 @pytest.mark.sim_sweep
@@ -207,20 +256,35 @@ def test_trouble(world, trouble, monkeypatch):
             select.select([], [], [])
         assert trouble == "dies", "in a fork"
         os._exit(0)
+
+@pytest.mark.parametrize("warns", [True, False])
+@pytest.mark.sim_sweep
+def test_garbage(world, warns):
+    gc.disable()
+    if world.run(body, world) == "2:lost":
+        garbage = Garbage()
+        garbage.cycle, garbage.warns = garbage, warns
+
+def test_collect():
+    gc.collect()
 """
 IMPATIENT = """
 from shardkv.tools.pytest_plugin.parallel import runner
 
 def pytest_runtest_setup(item):
-    if "hangs" in item.name:
-        runner.LEAST_PATIENCE_S, runner.PATIENCE_IN_RUNS = 0.3, 0
+    runner.LEAST_PATIENCE_S, runner.PATIENCE_IN_RUNS = 0.3 if "hangs" in item.name else 600, 0
 """
 
 
 @pytest.mark.slow
 def test_a_sweep_that_passes_only_in_pytests_process_is_repeated_there_and_says_so(tmp_path):
     said = run_suite(tmp_path, TROUBLE, "--sim-jobs=2", conftest=IMPATIENT)
-    assert "3 passed" in said, said
+    assert "8 passed" in said and "UserWarning: late" in said, said
+    assert re.findall(r"test_garbage.(\w+).: .*because the garbage of a run in a fork changes", said) == ["False"]
+    assert "ZeroDivisionError" in said
+    assert "but not in a fork (Failed: Timeout" in said
+    if ctypes.CDLL(None).syscall(444, None, 0, 1) >= 3:  # the version of Landlock
+        assert "but not in a fork (sqlite3.OperationalError: unable to open database: other)" in said
     summaries = dict(re.findall(r"^test_suite.py::test_trouble\[(\w+)\]: (.*)", said, re.MULTILINE))
     remark = "; repeated in one process, because the run for 2:lost has passed there but not in a fork"
     assert summaries["fails"] == f"{summaries['hangs']}{remark} (AssertionError: in a fork)"
@@ -244,7 +308,8 @@ async def test_wide(world, wide):
 FOUR_CORES = """
 import os
 from shardkv.tools.pytest_plugin.parallel import runner, variables
-os.process_cpu_count, variables.process_time, runner.WORTH_FORKING_S = lambda: 4, float, {}
+os.process_cpu_count, variables.process_time, runner.WORTH_FORKING_S = lambda: 4, float, 0
+runner.SHORTEST_RUN_S, runner.SweepRunner._usual_run_s = 0.001, lambda self: 1
 """
 
 
@@ -252,35 +317,37 @@ os.process_cpu_count, variables.process_time, runner.WORTH_FORKING_S = lambda: 4
 @pytest.mark.parametrize(
     ("options", "more", "expected"),
     [
-        ((), "", "runs in up to 4 forks"),
+        ((), "", "passed in up to 4 forks"),
         (("-s",), "", "the output is not captured"),
         (("-n1",), "", "it is a worker among others"),
         (("--pdb",), "", "a debugger, a profiler or coverage is watching"),
         ((), "import coverage; coverage.Coverage(data_file=None, include='x').start()", "coverage is watching"),
-        ((), "runner.WORTH_FORKING_S = 1000", "it is too short for forks"),
-        ((), "variables.MAX_WATCHED_OBJECTS = 1", "too large to compare after each run"),
+        (
+            (),
+            "from threading import *; Thread(target=Event().wait, name='x', daemon=True).start()",
+            "thread `x`",
+        ),
+        ((), "import mmap; SHARED = mmap.mmap(-1, 1)", "the mapped memory of conftest.SHARED"),
+        ((), "runner.WORTH_FORKING_S = 1000", "it has too little work for forks"),
+        ((), "variables.MAX_WATCHED_REFERENCES = 1", "too large to compare after each run"),
     ],
 )
 def test_the_default_is_one_process_for_each_core_unless_forks_would_be_in_the_way(tmp_path, options, more, expected):
-    found = processes_of(said := run_suite(tmp_path, DEFAULTS, *options, conftest=FOUR_CORES.format(0) + more))
+    found = processes_of(said := run_suite(tmp_path, DEFAULTS, *options, conftest=FOUR_CORES + more))
     assert found["test_plain"].endswith(expected), said
     if "forks" in expected and not more:
         assert found["test_wide"] == "one process, because the fixture `wide` outlives a run"
 
 
 SPINS = """
-import ctypes
 
 @pytest.mark.timeout(600, method="signal")
 @pytest.mark.sim_sweep
-def test_spins(world):
+def test_spins(world, tmp_path):
     if world.run(body, world) == "1:lost":
-        ctypes.CDLL(None).creat(b"spinning", 0o600)  # unseen by Python
+        (tmp_path / "spinning").touch()
         while True: pass
 """
-PATIENT = (
-    "from shardkv.tools.pytest_plugin.parallel import runner\nrunner.LEAST_PATIENCE_S = runner.TIMEOUT_PATIENCE_S = 600"
-)
 
 
 @pytest.mark.slow
@@ -291,10 +358,11 @@ def test_no_fork_outlives_an_interrupted_pytest(tmp_path, number, monkeypatch):
     (tmp_path / "conftest.py").write_text(PATIENT)
     (temporary := tmp_path / "temporary").mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *WITHOUT_HYPOTHESIS, "--sim-jobs=2"]
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *WITHOUT_HYPOTHESIS]
+    command += ["--sim-jobs=2", "--basetemp=base"]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
         try:
-            until((tmp_path / "spinning").exists)
+            until(lambda: list(tmp_path.glob("base/*/spinning")))
             parent = psutil.Process(process.pid)
             until(lambda: len(parent.children()) == 2 and parent.status() == psutil.STATUS_SLEEPING)
             forks = parent.children()

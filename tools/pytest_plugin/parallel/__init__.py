@@ -7,8 +7,10 @@ that of a serial sweep, whichever fork is faster.
 **The rule**: a fork's result counts only if its run has passed, and has left nothing behind that pytest's own process
 would then lack. Every other run is repeated in that process.
 
-    runner     decides where each run happens, and when forks are worth their price
-    forks      the forks, and the runs that each has been given
-    outside    stops a fork before it changes anything outside of its own folders
-    variables  notices that a run has changed a variable
+    runner        decides where each run happens, and when forks are worth their price
+    forks         the forks, and the runs that each has been given
+    outside       stops a fork before it changes anything outside of its own folders
+    landlock      the kernel's help with that
+    variables     notices that a run has changed a variable
+    shared_state  the variables that are in none of the user's modules
 """

@@ -9,10 +9,11 @@ import os
 import shutil
 import signal
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, Pipe, wait
+from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from shardkv.tools.common.tied_forks import kill_and_reap, run_in_fork, signal_if_alive
@@ -40,7 +41,8 @@ class Answer(NamedTuple):
 
 @dataclass(eq=False)
 class _Job:
-    plan: object
+    run: PortableRun | None
+    """The run, which keeps the objects of its `plan` alive. None asks a fork to collect its garbage."""
     fork: _Fork
     answer: Answer | None = None
 
@@ -54,14 +56,14 @@ class _Fork:
 
 
 class SweepForks[Run: PortableRun]:
-    """Up to `most` forks of this process, which call `serve` for each of their runs. They are made when there is work
-    for them, so the process must not change between the runs."""
+    """Up to `most` forks of this process, which call `serve` for each of their runs, and with None after the last one.
+    They are made when there is work for them. For `base`, see `OutsideGuard`."""
 
-    def __init__(self, most: int, serve: Callable[[Run], Answer]) -> None:
-        self._most, self._serve = most, serve
+    def __init__(self, most: int, base: Path | None, serve: Callable[[Run | None], Answer]) -> None:
+        self._most, self._base, self._serve = most, base, serve
         self._forks: list[_Fork] = []
-        self._jobs: list[_Job] = []
-        """The runs that forks have been given, and that the sweep has not taken yet."""
+        self._jobs: dict[Hashable, _Job] = {}
+        """The runs that forks have been given, and that the sweep has not taken yet, by their plans."""
         self._cleanup = ExitStack()
         self.runs_ahead = most * RUNS_AHEAD_PER_FORK
 
@@ -75,44 +77,48 @@ class SweepForks[Run: PortableRun]:
     def answer(self, run: Run, upcoming: Sequence[Run], patience_s: float) -> Answer | None:
         """Return the answer for `run`, and meanwhile give the `upcoming` runs to idle forks. Return None if no fork has
         answered anything for `patience_s`. Raises `OSError` if there are no resources for a fork."""
-        wanted = [(one.plan(), one) for one in (run, *upcoming)]
-        plans = [plan for plan, _ in wanted]
-        self._jobs = [job for job in self._jobs if job.plan in plans]
+        wanted = {one.plan(): one for one in (run, *upcoming)}
+        self._jobs = {plan: job for plan, job in self._jobs.items() if plan in wanted}
         timeout_s = 0.0
         while True:
             has_received = self._receive(timeout_s)
             self._hand_out(wanted)
-            if (job := self._job_for(plans[0])) is not None and job.answer is not None:
-                self._jobs.remove(job)
-                return job.answer
+            if (job := self._jobs.get(run.plan())) is not None and job.answer is not None:
+                return self._jobs.pop(run.plan()).answer
             if timeout_s and not has_received:
                 return None
             timeout_s = patience_s
 
     def interrupt(self, run: Run, number: int, patience_s: float) -> Answer | None:
         """Send the signal `number` to the fork that is busy with `run`, and return its answer if one comes in time."""
-        if (job := self._job_for(run.plan())) is None or job.answer is not None:
+        if (job := self._jobs.get(run.plan())) is None or job.fork.job is not job:
             return None
         signal_if_alive(job.fork.pid, number)
         if job.fork.connection.poll(patience_s):
             self._take_answer(job.fork)
         return job.answer
 
-    def _job_for(self, plan: object) -> _Job | None:
-        return next((job for job in self._jobs if job.plan == plan), None)
+    def collect_garbage(self, patience_s: float) -> list[Answer]:
+        """Have each fork collect the garbage of its runs, and return what they say about that."""
+        asked: dict[_Fork, _Job] = {}
+        while True:
+            asked |= {fork: self._give(fork, None) for fork in self._forks if fork.job is None and fork not in asked}
+            if all(fork.job is None for fork in self._forks) or not self._receive(patience_s):
+                return [job.answer for job in asked.values() if job.answer is not None]
 
-    def _hand_out(self, wanted: Sequence[tuple[object, Run]]) -> None:
-        for plan, run in wanted:
-            if self._job_for(plan) is not None:
-                continue
-            fork = next((fork for fork in self._forks if fork.job is None), None)
-            if fork is None and len(self._forks) == self._most:
-                return
-            fork = fork or self._start_fork()
-            fork.job = _Job(plan, fork)
-            self._jobs.append(fork.job)
-            with suppress(ConnectionError):  # it has ended, and `_take_answer` finds out why
-                fork.connection.send(run)
+    def _hand_out(self, wanted: Mapping[Hashable, Run]) -> None:
+        for plan, run in wanted.items():
+            if plan not in self._jobs:
+                fork = next((fork for fork in self._forks if fork.job is None), None)
+                if fork is None and len(self._forks) == self._most:
+                    return
+                self._jobs[plan] = self._give(fork or self._start_fork(), run)
+
+    def _give(self, fork: _Fork, run: Run | None) -> _Job:
+        fork.job = _Job(run, fork)
+        with suppress(ConnectionError):  # it has ended, and `_take_answer` finds out why
+            fork.connection.send(run)
+        return fork.job
 
     def _receive(self, timeout_s: float) -> bool:
         busy = [fork for fork in self._forks if fork.job is not None]
@@ -150,10 +156,10 @@ class SweepForks[Run: PortableRun]:
             os._exit(0)  # an exception could be caught, and the test's cleanup could have effects too
 
         try:
-            guard = OutsideGuard(folder, connection.fileno(), stop)
+            guard = OutsideGuard(folder, self._base, connection.fileno(), stop)
             while True:
                 answer = self._serve(connection.recv())
-                if not answer.outcome.stops:  # a timeout prints stacks
+                if not answer.outcome.stops:  # the stacks that a timeout prints are no effect of the run
                     guard.end_run()
                 if answer.effect:
                     stop(answer.effect)

@@ -5,27 +5,33 @@ fork must be stopped *before* such a change, which pytest's own process then mak
 
 A run's own folders are those that it gets from `tmp_path_factory` and from `tempfile`. Python's audit events announce
 the other changes of files, new processes and real connections. The descriptors that the fork has inherited are
-replaced with empty files, which must stay empty.
+replaced with empty files, which must stay empty. What C code opens by itself is not announced, so the kernel refuses
+it, and that run fails in the fork.
 """
 
 from __future__ import annotations
 
+import atexit
 import fcntl
 import gc
-import io
 import os
 import stat
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, NoReturn
+from urllib.parse import unquote, urlsplit
 
 import pytest
 
 from shardkv.store.process_local import file_identity
 from shardkv.tools.cluster import fork_server
+from shardkv.tools.common.user_code import is_user_code
+from shardkv.tools.pytest_plugin.parallel.landlock import allow_changes_only_in
+from shardkv.tools.pytest_plugin.parallel.variables import FILE_TYPES
 from shardkv.tools.testkit.world.base.current import unpatched
 from shardkv.tools.testkit.world.files.databases import patch_lmdb
 
@@ -63,7 +69,7 @@ _OTHER_EFFECTS = {
         "starts a process",
     ),
     **dict.fromkeys(("os.kill", "os.killpg"), "sends a signal"),
-    **dict.fromkeys(("socket.bind", "socket.connect", "socket.sendto"), "uses the real network"),
+    **dict.fromkeys(("socket.bind", "socket.connect", "socket.sendmsg", "socket.sendto"), "uses the real network"),
     **dict.fromkeys(("builtins.breakpoint", "pdb.Pdb"), "starts a debugger"),
 }
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -73,13 +79,13 @@ class OutsideGuard:
     """The guard of this fork, which cannot be removed again. It calls `stop` with what a run is about to do.
 
     `folder` is for `tempfile`, whose names come from the seed inside a world, and would otherwise be the same in all
-    forks. The descriptor `keep` is not replaced.
+    forks. `base` is that of `tmp_path_factory`, if it has been made. The descriptor `keep` is not replaced.
     """
 
-    def __init__(self, folder: str, keep: int, stop: Callable[[str], NoReturn]) -> None:
-        self._stop, self._temporary, self._pid = stop, os.path.realpath(folder), os.getpid()
+    def __init__(self, folder: str, base: Path | None, keep: int, stop: Callable[[str], NoReturn]) -> None:
+        self._stop, self._temporary = stop, os.path.realpath(folder)
         self._own: set[str] = set()
-        """The files and folders that the current run has been given."""
+        """The files and folders that the runs have been given. A finalizer may remove one long after its run."""
         self._is_paused = False
         self._replaced: dict[int, tuple[str, int]] = {}
         """For the files that have replaced inherited ones: the original's name, and the position at the start."""
@@ -90,10 +96,13 @@ class OutsideGuard:
             if not position and _access_mode(descriptor) == os.O_RDWR:
                 os.ftruncate(descriptor, os.lseek(descriptor, 0, os.SEEK_SET))
         self._first_positions = list(self._positions())
-        tempfile.tempdir, sys.dont_write_bytecode = self._temporary, True
+        tempfile.tempdir = os.environ["TMPDIR"] = self._temporary
+        sys.dont_write_bytecode = True
+        allow_changes_only_in([self._temporary, *([str(base)] if base else [])])
         self._patches = ExitStack()
         self._patches.enter_context(patch_lmdb())  # for its audit event
         self._watch_mktemp()
+        self._watch_exit_handlers()
         sys.addaudithook(self._make_hook())
 
     def end_run(self) -> None:
@@ -102,7 +111,6 @@ class OutsideGuard:
         for first, now in zip(self._first_positions, self._positions(), strict=True):
             if first != now:
                 self._stop(f"uses {first[0]}, which was open before it")
-        self._own.clear()
 
     def _flush(self) -> None:
         for file in self._open_files:
@@ -154,6 +162,17 @@ class OutsideGuard:
 
         pytest.TempPathFactory.mktemp = own_mktemp  # type: ignore[assignment, method-assign]
 
+    def _watch_exit_handlers(self) -> None:
+        register = atexit.register
+
+        def watched_register(function: Any, /, *args: Any, **options: Any) -> Any:
+            caller = sys._getframe(1)
+            if is_user_code(caller.f_globals, caller.f_code.co_filename):
+                self._stop("registers an exit handler")
+            return register(function, *args, **options)
+
+        atexit.register = watched_register
+
     def _make_hook(self) -> Callable[[str, tuple[Any, ...]], None]:
         events = frozenset({*_CHANGED_PATHS, *_OTHER_EFFECTS, "tempfile.mkdtemp", "tempfile.mkstemp"})
 
@@ -169,6 +188,9 @@ class OutsideGuard:
         if event.startswith("tempfile."):
             if os.path.dirname(path := os.path.realpath(os.fsdecode(args[0]))) == self._temporary:  # noqa: PTH120
                 self._own.add(path)
+        elif event == "sqlite3.connect" and os.fsdecode(args[0]).startswith("file:"):
+            uri = urlsplit(os.fsdecode(args[0]))
+            self._check(event, ("" if "mode=memory" in uri.query else unquote(uri.path),))
         elif event in _OTHER_EFFECTS:
             if not _is_called_by_fork_server():  # whose programs read disks, and end with this fork
                 self._stop(_OTHER_EFFECTS[event])
@@ -180,7 +202,7 @@ class OutsideGuard:
                     self._check_path(event, _absolute(args[at], folder, follows=event not in _EVENTS_ON_LINKS))
 
     def _check_path(self, event: str, path: str) -> None:
-        is_own = path in self._own or path.startswith(tuple(f"{own}/" for own in self._own))
+        is_own = not self._own.isdisjoint(accumulate(path.split("/"), "{}/{}".format))
         # `TemporaryFile` opens the folder itself. `mkdir` is also the usual way to make sure that a folder is there.
         changes_nothing = path == os.devnull or (event in ("open", "os.mkdir") and Path(path).is_dir())
         if not is_own and not changes_nothing:
@@ -205,7 +227,7 @@ def _access_mode(descriptor: int) -> int:
 
 def _open_files() -> list[Any]:
     gc.unfreeze()  # frozen objects are not listed
-    files = [one for one in gc.get_objects() if type(one) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)]
+    files = [one for one in gc.get_objects() if type(one) in FILE_TYPES]
     gc.freeze()
     return files
 

@@ -8,8 +8,9 @@ import signal
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from copy import deepcopy
+from functools import partial
 from itertools import islice
 from math import ceil
 from statistics import fmean
@@ -18,9 +19,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.common.progress_line import ProgressLine, real_time_s
-from shardkv.tools.common.user_code import is_user_module
-from shardkv.tools.pytest_plugin.items import is_plugin_fixture, state_of
+from shardkv.tools.common.words import pluralize
+from shardkv.tools.pytest_plugin.items import state_of
 from shardkv.tools.pytest_plugin.options import is_worker, option_value
+from shardkv.tools.pytest_plugin.parallel.shared_state import SharedState, foreign_thread, wider_fixtures
 from shardkv.tools.pytest_plugin.replay import handling_sweep_interruption, rerun_unreported
 from shardkv.tools.testkit.world.sweeps.sweep import RunOutcome, Sweep, is_pytest_timeout
 from shardkv.tools.testkit.world.sweeps.sweep_run import PortableRun
@@ -33,15 +35,16 @@ if TYPE_CHECKING:
 WORTH_FORKING_S = 1.5
 """The expected time of the remaining runs from which forks save more than they cost."""
 SHORTEST_RUN_S = 0.002
-"""The least time that a run is assumed to take. The clock may not have ticked during the first ones."""
+"""The least time that a run is assumed to take, if the clock has not ticked yet. Handing out a run and taking its answer
+costs up to as much, so pytest's process cannot keep more forks busy than fit into the time of one run."""
 LEAST_PATIENCE_S, PATIENCE_IN_RUNS = 10.0, 20
 """How long all forks may be silent. One may wait for a thread that only pytest's own process has."""
 TIMEOUT_PATIENCE_S = 3.0
 """How long a fork may take to say where a timeout has met its run."""
 
 
-class _OnlyFailsInFork(Exception):
-    """A run has passed in pytest's own process, but not in a fork. So the passes of forks mean nothing either."""
+class _ForksDiffer(Exception):
+    """The forks have turned out to differ from pytest's own process, so the passes that they gave mean nothing."""
 
 
 class SweepRunner[Run: PortableRun]:
@@ -59,24 +62,26 @@ class SweepRunner[Run: PortableRun]:
         self._forks: SweepForks[Run] | None = None
         self._times_s: list[float] = []
         """How long each run in this process has taken."""
-        self._runs_in_forks = 0
+        self._runs_in_forks, self._has_forked = 0, False
 
     def sweep[S: (Sweep, PointSweep)](self, plan: S, failures: Callable[[S], list[str]]) -> S:
         """Run a copy of the sweep `plan`, and return it. After Ctrl-C, pytest prints its `failures` so far."""
         restarts = self._state.restarts.copy()
         try:
             return self._sweep_once(deepcopy(plan), failures)
-        except _OnlyFailsInFork as error:
+        except _ForksDiffer as error:
             self.remark = f"; repeated in one process, because {error}"
-            self._state.restarts, self._runs_in_forks = restarts, 0
+            self._state.restarts, self._runs_in_forks, self._has_forked = restarts, 0, False
+            self._why_serial = "the forks have given another result"
             self.reports.clear()
             return self._sweep_once(deepcopy(plan), failures)
 
     def processes(self) -> str:
         """Say how many processes the sweep has used, and why not more."""
-        why = self._why_serial or ("" if self._runs_in_forks else "it is too short for forks")
-        in_forks = f"{self._runs_in_forks} runs in up to {self._jobs} forks" if self._runs_in_forks else ""
-        return ", then ".join(filter(None, [in_forks, why and f"one process, because {why}"]))
+        parts = [f"{pluralize(self._runs_in_forks, 'run')} passed in up to {self._jobs} forks"] * self._has_forked
+        if self._why_serial or not self._has_forked:
+            parts.append(f"one process, because {self._why_serial or 'it has too little work for forks'}")
+        return ", then ".join(parts)
 
     def _sweep_once[S: (Sweep, PointSweep)](self, sweep: S, failures: Callable[[S], list[str]]) -> S:
         progress = ProgressLine(self._item.name)
@@ -92,6 +97,8 @@ class SweepRunner[Run: PortableRun]:
             closing(self),
         ):
             sweep.run(run_test)
+            if not sweep.problem:  # after a timeout, a fork may still be spinning
+                self._check_garbage()
         return sweep
 
     def close(self) -> None:
@@ -106,18 +113,15 @@ class SweepRunner[Run: PortableRun]:
         answer = self._ask_forks(run, upcoming)
         if answer is not None and answer.findings is not None:
             vars(run).update(answer.findings)
-            self._state.restarts.update(dict(answer.restarts))
-            for warning in answer.warnings:
-                warnings.showwarning(*warning)
+            self._take_over(answer)
             self._runs_in_forks += 1
             return answer.outcome
         began_s = real_time_s()
         outcome = self._run_here(run)
         self._times_s.append(real_time_s() - began_s)
         if answer is not None and outcome == RunOutcome() and not run.miss_reason():
-            self._go_on_serially("a run has passed only in that process")
             why = answer.outcome.error or ("it was skipped" if answer.outcome.skipped else "it missed its fault")
-            raise _OnlyFailsInFork(f"the run for {run} has passed there but not in a fork ({why})")
+            raise _ForksDiffer(f"the run for {run} has passed there but not in a fork ({why})")
         return outcome
 
     def _run_here(self, run: Run) -> RunOutcome:
@@ -131,7 +135,7 @@ class SweepRunner[Run: PortableRun]:
         """Return what a fork says about `run`, or None if the sweep is serial from now on."""
         if self._forks is None:
             return None
-        patience_s = LEAST_PATIENCE_S + PATIENCE_IN_RUNS * max(self._times_s)
+        patience_s = self._patience_s()
         try:
             answer = self._forks.answer(run, list(islice(upcoming(), self._forks.runs_ahead)), patience_s)
         except OSError as error:
@@ -146,9 +150,28 @@ class SweepRunner[Run: PortableRun]:
                 raise
             return answer
         if answer is not None and not answer.effect:
-            return answer
+            # A timeout of the fork's own, with `func_only`, is a failure like any other.
+            return answer._replace(findings=None) if answer.outcome.stops else answer
+        if answer is not None:
+            self._check_garbage()
         self._go_on_serially(f"a run {answer.effect}" if answer else f"the forks were silent for {patience_s:.0f} s")
         return None
+
+    def _patience_s(self) -> float:
+        return LEAST_PATIENCE_S + PATIENCE_IN_RUNS * max(self._times_s)
+
+    def _check_garbage(self) -> None:
+        """Raise `_ForksDiffer` if the garbage of the runs in forks has an effect. It is too late to tell whose it is,
+        but a collection after each run would take longer than many a run."""
+        for answer in self._forks.collect_garbage(self._patience_s()) if self._forks else ():
+            if answer.effect:
+                raise _ForksDiffer(f"the garbage of a run in a fork {answer.effect}")
+            self._take_over(answer)
+
+    def _take_over(self, answer: Answer) -> None:
+        self._state.restarts.update(dict(answer.restarts))
+        for warning in answer.warnings:
+            warnings.showwarning(*warning)
 
     def _go_on_serially(self, why: str) -> None:
         self._why_serial = why
@@ -191,61 +214,53 @@ class SweepRunner[Run: PortableRun]:
 
     def _prepare_forks(self) -> None:
         from shardkv.tools.pytest_plugin.parallel.forks import SweepForks
-        from shardkv.tools.pytest_plugin.parallel.variables import TooManyObjects, WatchedVariables
+        from shardkv.tools.pytest_plugin.parallel.variables import TOO_LARGE_MESSAGE, CannotWatch, WatchedVariables
 
-        if not self._asked_jobs and (wider := self._wider_fixtures()):
-            self._why_serial = f"the fixture `{min(wider)}` outlives a run"
-            return
-        gc.collect()  # or each fork would finalize the same garbage, with its temporary folders
-        attributes = (*vars(self._item.config).items(), *vars(self._item.session).items())
-        pytests_caches = [value for name, value in attributes if name.startswith("_") and name.endswith("cache")]
-        with suppress(TooManyObjects):
-            variables = WatchedVariables(getattr(self._item, "module", None), self._further_variables(), pytests_caches)
-            if self._asked_jobs or variables.check_s < self._usual_run_s() * (self._jobs - 1) / 2:
-                self._forks = SweepForks(self._jobs, lambda run: self._run_in_fork(run, variables))
+        try:
+            if not self._asked_jobs:
+                self._jobs = min(self._jobs, max(2, int(self._usual_run_s() / SHORTEST_RUN_S)))
+                self._why_serial = self._why_runs_share_too_much()
+            if self._why_serial:
                 return
-        self._why_serial = "the variables of its modules are too large to compare after each run"
+            variables = WatchedVariables(getattr(self._item, "module", None), SharedState(self._item))
+            if not self._asked_jobs and variables.check_s > self._usual_run_s() * (self._jobs - 1) / 2:
+                raise CannotWatch(TOO_LARGE_MESSAGE)
+            gc.collect()  # or each fork would finalize the same garbage, with its temporary folders
+            if changed := variables.changed():
+                raise CannotWatch(f"the garbage of its runs changes {changed}")
+            base = getattr(getattr(self._item.config, "_tmp_path_factory", None), "_basetemp", None)
+        except CannotWatch as error:
+            self._why_serial = str(error)
+        except Exception as error:  # noqa: BLE001  # tidy: the user's objects can be as odd as they like
+            self._why_serial = f"its variables cannot be watched ({error!r})"
+        else:
+            self._forks, self._has_forked = SweepForks(self._jobs, base, partial(self._serve, variables)), True
 
-    def _wider_fixtures(self) -> dict[str, Any]:
-        """Return the user's fixtures of a wider scope than the function that the runs so far have used, by name."""
-        return {
-            fixture.argname: fixture
-            for fixture in self._state.used_fixtures
-            if fixture.scope != "function"
-            and not is_plugin_fixture(fixture)
-            and not str(getattr(fixture.func, "__module__", "")).startswith("_pytest.")
-        }
-
-    def _further_variables(self) -> Iterator[tuple[str, object]]:
-        """Yield what the runs share besides modules and classes, by name."""
-        item, config = self._item, self._item.config
-        yield "a parameter of the test", getattr(getattr(item, "callspec", None), "params", None)
-        yield "an argument of a marker", [(mark.args, mark.kwargs) for mark in item.iter_markers()]
-        yield "an attribute of pytest's `config`", vars(config)
-        yield "an attribute of pytest's `session`", vars(item.session)
-        for name, fixture in self._wider_fixtures().items():
-            yield f"the fixture `{name}`", fixture.cached_result
-        for fixture in self._state.used_fixtures:  # its module has only pytest's wrapper
-            yield f"the function of the fixture `{fixture.argname}`", fixture.func
-        for name, plugin in config.pluginmanager.list_name_plugin():
-            if is_user_module(sys.modules.get(type(plugin).__module__)):
-                yield f"the plugin {name}", plugin
+    def _why_runs_share_too_much(self) -> str:
+        if wider := wider_fixtures(self._item):
+            return f"the fixture `{min(wider)}` outlives a run"
+        return f"a fork would lack the thread `{thread}`" if (thread := foreign_thread()) else ""
 
     # --- in a fork ---------------------------------------------------------------------------------------------------
 
-    def _run_in_fork(self, run: Run, variables: WatchedVariables) -> Answer:
+    def _serve(self, variables: WatchedVariables, run: Run | None) -> Answer:
+        """Carry out `run`. For None, collect the garbage of all runs, which pytest does at the end of its session."""
         from shardkv.tools.pytest_plugin.parallel.forks import Answer
 
         shown: list[tuple[str, type[Warning], str, int]] = []
         warnings.showwarning = lambda text, kind, file, line, *_: shown.append((str(text), kind, file, line))
         ProgressLine.write = staticmethod(lambda text: None)
         self._state.restarts.clear()
-        wider = self._wider_fixtures()
+        wider = wider_fixtures(self._item)
+        if run is None:
+            gc.collect()
+            changed = variables.changed()
+            return Answer(RunOutcome(), warnings=shown, effect=changed and f"changes {changed}")
         outcome = self._run_here(run)
         self.reports.clear()
         if outcome.stops:
             return Answer(outcome, run.findings())
-        if new := self._wider_fixtures().keys() - wider:
+        if new := wider_fixtures(self._item).keys() - wider:
             return Answer(effect=f"sets up the fixture `{min(new)}`, which outlives it")
         if changed := variables.changed():
             return Answer(effect=f"changes {changed}")

@@ -14,7 +14,7 @@ After a kill or a pause, the test's own power cuts are points, which are numbere
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -131,8 +131,8 @@ class CrashRecord(NamedTuple):
 class PortableRun(Protocol):
     """A run of any kind of sweep. Before its start it can be sent to another process, which carries it out."""
 
-    def plan(self) -> object:
-        """Return a value that is equal for two runs if they will do the same."""
+    def plan(self) -> Hashable:
+        """Return a value that is equal for two runs if they will do the same. It holds while both exist."""
 
     def findings(self) -> dict[str, Any]:
         """Return the attributes that the sweep needs of a run that has ended, without those that refer to its world."""
@@ -183,9 +183,10 @@ class SweepRun(trio.abc.Instrument):
     def __str__(self) -> str:
         return ",".join(map(str, self.cuts))
 
-    def plan(self) -> object:
+    def plan(self) -> Hashable:
         """See `PortableRun.plan`."""
-        return self.cuts, self.most_retries, self.limits_only_relays, self.keeps_later_changes, self.expected
+        sources = map(id, (*self.expected, *(cut.known for cut in self.cuts)))
+        return str(self), self.most_retries, self.limits_only_relays, self.keeps_later_changes, *sources
 
     def findings(self) -> dict[str, Any]:
         """See `PortableRun.findings`. Only the first run's `replies` are needed, and the caller has `expected`."""
