@@ -59,7 +59,9 @@ def comparable(said):
 
 
 SWEEPS = """
-import atexit, logging, tempfile, warnings
+import atexit, logging, multiprocessing, tempfile, warnings
+from os import environ
+from random import choice
 from shardkv.testing import start_cluster
 
 class Proxy:  # as in Flask and wrapt
@@ -84,6 +86,7 @@ def own(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(sys.modules[__name__], "PYTEST", 0)
     (tmp_path / "note").write_text("x")
     print("captured")
+    multiprocessing.get_context("fork").Lock()
     logging.warning("captured")
     with tempfile.TemporaryDirectory() as folder, tempfile.NamedTemporaryFile(), tempfile.TemporaryFile():
         pathlib.Path(folder, "deep").mkdir()
@@ -122,11 +125,23 @@ async def test_both(shardkv_both):
         await cluster.start("server-0-0")
         await cluster.settle()
 """
+KEEPS_REPORTS = """
+import pytest
+REPORTS = pytest.StashKey()
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = item.last_report = yield
+    item.stash.setdefault(REPORTS, {})[report.when] = report
+    return report
+"""
 
 
 @pytest.mark.slow
 def test_forks_give_the_output_of_a_serial_sweep(tmp_path):
-    serial, parallel = (run_suite(tmp_path / jobs, SWEEPS, "--sim-jobs", jobs, others=True) for jobs in "13")
+    serial, parallel = (
+        run_suite(tmp_path / jobs, SWEEPS, "--sim-jobs", jobs, conftest=KEEPS_REPORTS, others=True) for jobs in "13"
+    )
     assert comparable(parallel) == comparable(serial)
     assert all(
         text in serial for text in ("1 failed, 3 passed", "only in one run", "it skips itself", "restarts fully")
@@ -233,6 +248,7 @@ import gc, select, sqlite3, warnings
 
 class Garbage:
     def __del__(self):
+        print("not captured")
         warnings.warn("late") if self.warns else 1 / 0
 
 @pytest.mark.sim_sweep
@@ -280,7 +296,7 @@ def pytest_runtest_setup(item):
 def test_a_sweep_that_passes_only_in_pytests_process_is_repeated_there_and_says_so(tmp_path):
     said = run_suite(tmp_path, TROUBLE, "--sim-jobs=2", conftest=IMPATIENT)
     assert "8 passed" in said and "UserWarning: late" in said, said
-    assert re.findall(r"test_garbage.(\w+).: .*because the garbage of a run in a fork changes", said) == ["False"]
+    assert re.findall(r"test_garbage.(\w+).: .*because the garbage of a run in a fork", said) == ["False"]
     assert "ZeroDivisionError" in said
     assert "but not in a fork (Failed: Timeout" in said
     if ctypes.CDLL(None).syscall(444, None, 0, 1) >= 3:  # the version of Landlock

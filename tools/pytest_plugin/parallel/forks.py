@@ -158,9 +158,9 @@ class SweepForks[Run: PortableRun]:
         try:
             guard = OutsideGuard(folder, self._base, connection.fileno(), stop)
             while True:
-                answer = self._serve(connection.recv())
-                if not answer.outcome.stops:  # the stacks that a timeout prints are no effect of the run
-                    guard.end_run()
+                answer = self._serve(run := connection.recv())
+                # Nothing captures the stacks that a timeout prints, nor what finalizers print after the last run.
+                guard.end_run(may_print=answer.outcome.stops or run is None)
                 if answer.effect:
                     stop(answer.effect)
                 connection.send(answer)

@@ -19,7 +19,7 @@ import stat
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, NoReturn
@@ -33,7 +33,7 @@ from shardkv.tools.common.user_code import is_user_code
 from shardkv.tools.pytest_plugin.parallel.landlock import allow_changes_only_in
 from shardkv.tools.pytest_plugin.parallel.variables import FILE_TYPES
 from shardkv.tools.testkit.world.base.current import unpatched
-from shardkv.tools.testkit.world.files.databases import patch_lmdb
+from shardkv.tools.testkit.world.files.databases import patch_lmdb, sqlite3
 
 _CHANGED_PATHS: dict[str, tuple[tuple[int, int | None], ...]] = {
     "open": ((0, None),),
@@ -72,6 +72,9 @@ _OTHER_EFFECTS = {
     **dict.fromkeys(("socket.bind", "socket.connect", "socket.sendmsg", "socket.sendto"), "uses the real network"),
     **dict.fromkeys(("builtins.breakpoint", "pdb.Pdb"), "starts a debugger"),
 }
+_OUTPUT = "pytest's output"
+_SHARED_MEMORY = Path("/dev/shm")
+"""Where the C library keeps semaphores, such as those of `multiprocessing.Lock`."""
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
@@ -98,18 +101,21 @@ class OutsideGuard:
         self._first_positions = list(self._positions())
         tempfile.tempdir = os.environ["TMPDIR"] = self._temporary
         sys.dont_write_bytecode = True
-        allow_changes_only_in([self._temporary, *([str(base)] if base else [])])
+        if sqlite3 is not None:  # older releases have read TMPDIR once and for all
+            with closing(sqlite3.connect(":memory:")) as database:
+                database.execute(f"PRAGMA temp_store_directory = '{self._temporary.replace("'", "''")}'")
+        allow_changes_only_in([self._temporary, *(str(one) for one in (base, _SHARED_MEMORY) if one and one.is_dir())])
         self._patches = ExitStack()
         self._patches.enter_context(patch_lmdb())  # for its audit event
         self._watch_mktemp()
         self._watch_exit_handlers()
         sys.addaudithook(self._make_hook())
 
-    def end_run(self) -> None:
+    def end_run(self, *, may_print: bool) -> None:
         """Call `stop` if the run has used a file that was open before the fork."""
         self._flush()
         for first, now in zip(self._first_positions, self._positions(), strict=True):
-            if first != now:
+            if first != now and not (may_print and first[0] == _OUTPUT):
                 self._stop(f"uses {first[0]}, which was open before it")
 
     def _flush(self) -> None:
@@ -142,7 +148,7 @@ class OutsideGuard:
                 continue
             elif (new := empty_files.get(identity, -1)) < 0:
                 new = empty_files[identity] = tempfile.mkstemp(dir=self._temporary)[0]
-                self._replaced[new] = "pytest's output" if identity in terminal else name, 0
+                self._replaced[new] = _OUTPUT if identity in terminal else name, 0
             os.dup2(new, descriptor, os.get_inheritable(descriptor))
 
     def _watch_mktemp(self) -> None:

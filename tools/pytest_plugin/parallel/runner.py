@@ -222,12 +222,10 @@ class SweepRunner[Run: PortableRun]:
                 self._why_serial = self._why_runs_share_too_much()
             if self._why_serial:
                 return
+            gc.collect()  # or each fork would finalize the same garbage, with its temporary folders
             variables = WatchedVariables(getattr(self._item, "module", None), SharedState(self._item))
             if not self._asked_jobs and variables.check_s > self._usual_run_s() * (self._jobs - 1) / 2:
                 raise CannotWatch(TOO_LARGE_MESSAGE)
-            gc.collect()  # or each fork would finalize the same garbage, with its temporary folders
-            if changed := variables.changed():
-                raise CannotWatch(f"the garbage of its runs changes {changed}")
             base = getattr(getattr(self._item.config, "_tmp_path_factory", None), "_basetemp", None)
         except CannotWatch as error:
             self._why_serial = str(error)

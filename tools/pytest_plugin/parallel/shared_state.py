@@ -77,15 +77,21 @@ class SharedState:
                 if self._is_shared(node, name, value):
                     yield f"`{name}` of {owner}", value
             for name, key in self._keys.items():
-                yield f"`stash[{name}]` of {owner}", node.stash.get(key, None)
+                if not _holds_reports(value := node.stash.get(key, None)):
+                    yield f"`stash[{name}]` of {owner}", value
         yield from _logger_settings()
 
     def _is_shared(self, node: object, name: str, value: object) -> bool:
         if name == "stash" or (name.startswith("_") and name.endswith("cache")):
             return False
-        # Plugins keep their own things in the test's node, and a hook often puts each phase's report there.
-        is_per_run = name.startswith("_") or name in _ITEMS_OWN_ATTRIBUTES or isinstance(value, pytest.TestReport)
+        # Plugins keep their own things in the test's node.
+        is_per_run = name.startswith("_") or name in _ITEMS_OWN_ATTRIBUTES or _holds_reports(value)
         return node is not self._item or not (is_per_run or callable(value))
+
+
+def _holds_reports(value: object) -> bool:
+    """Return whether `value` is where a hook keeps the reports of the current run for fixtures, as pytest advises."""
+    return any(type(one) is pytest.TestReport for one in (value.values() if type(value) is dict else [value]))
 
 
 def _logger_settings() -> Iterator[tuple[str, object]]:

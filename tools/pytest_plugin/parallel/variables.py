@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import random
 import sys
 from collections import deque
 from collections.abc import Buffer, Iterable, Iterator, Mapping
@@ -20,7 +21,6 @@ from itertools import chain, count
 from mmap import mmap
 from operator import is_
 from pathlib import PurePath
-from random import Random
 from time import process_time
 from types import (
     CodeType,
@@ -151,7 +151,8 @@ class WatchedVariables:
 
     def _add_objects(self, waiting: deque[tuple[str, Any]]) -> None:
         spaces = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
-        seen: dict[int, object] = {id(space): space for space in spaces}
+        # A module may have imported these two by name. Python seeds each fork anew, and `_values` has the environment.
+        seen: dict[int, object] = {id(one): one for one in (*spaces, random._inst, os.environ)}
         while waiting:
             label, thing = waiting.popleft()
             if type(thing) not in SCALAR_TYPES and id(thing) not in seen:
@@ -225,7 +226,7 @@ def _value_in_c(thing: Any) -> object:
         return None
     # Only exact and built-in types are asked, because a proxy claims to have every method, and may raise anything.
     with suppress(*_NO_STATE_ERRORS):
-        if issubclass(kind, Random):
+        if issubclass(kind, random.Random):
             return thing.getstate()
         if issubclass(kind, BytesIO | StringIO):
             return thing.getvalue(), thing.tell()
