@@ -12,6 +12,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from shardkv.tools.common.termination import reset_termination_signals
+
 _PR_SET_PDEATHSIG = 1
 _prctl: Any = getattr(ctypes.CDLL(None), "prctl", None)  # macOS imports this module, but never forks with it
 
@@ -29,6 +31,7 @@ def run_in_fork(function: Callable[[], object]) -> int:
             pid = os.fork()
         if not pid:
             gc.freeze()  # or the test's garbage would be finalized here too
+            reset_termination_signals()
             os.setpgid(0, 0)
             _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
             if os.getppid() == parent:  # a parent that has died before that call sends no signal

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import re
@@ -19,6 +20,7 @@ from typing import IO
 from shardkv.store.directory import owner_fingerprint
 from shardkv.store.held_files import WriterLockFileStatus, writer_lock_file_status
 from shardkv.store.presence import exists
+from shardkv.store.process_local import ProcessLocal
 from shardkv.store.semaphores import remove_unused_semaphores_below
 from shardkv.systems import widen_pipe
 from shardkv.tools.cluster.fork_server import StartRequest, child_environment, get_or_start_fork_server
@@ -31,6 +33,8 @@ are read in turn."""
 MAX_SPOOLED_BYTES = 128 << 20
 """The size of a temporary file from which it takes no more of an early answer. Its reader then waits."""
 
+_folders = ProcessLocal(set[Path])
+"""The temporary folders of the readers that are not closed yet."""
 _HOST_PORT_PATTERN = re.compile(r"[^/\s]+:\d{1,5}")
 
 
@@ -64,6 +68,7 @@ class ReaderProcess:
             folder = ""
             with suppress(OSError):  # most questions need no temporary files
                 folder = mkdtemp(prefix="shardkv-inspect-")
+                _folders().add(Path(folder))
                 ours.callback(_remove_folder, Path(folder))  # the process may die and leave them
             self.answer_pipe, stdout = _open_pipe(ours, theirs)
             self._stderr_pipe, stderr = _open_pipe(ours, theirs)
@@ -110,6 +115,7 @@ class ReaderProcess:
             while chunk := self._spool.read(ANSWER_PIPE_BUFFER_BYTES):
                 meanwhile(None)
                 yield chunk
+            self._spool.close()  # which frees its room
         yield self._unspooled
         while not self.has_sent_all:
             meanwhile(self.answer_pipe)
@@ -154,6 +160,14 @@ def _open_pipe(ours: ExitStack, theirs: ExitStack) -> tuple[FileIO, int]:
     return pipe, target
 
 
+@atexit.register
+def remove_reader_folders() -> None:
+    """Remove the folders of all readers. After an error, a suspended generator may still hold a reader."""
+    for folder in list(_folders()):
+        _remove_folder(folder)
+
+
 def _remove_folder(folder: Path) -> None:
     remove_unused_semaphores_below(folder)
     shutil.rmtree(folder, ignore_errors=True)
+    _folders().discard(folder)

@@ -18,15 +18,17 @@ from __future__ import annotations
 
 import os
 import select
+import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
+from tempfile import gettempdir
 from typing import Any, NamedTuple
 
-from shardkv.tools.inspect.cluster.reader_process import DATABASE_FOLDERS, ReaderProcess, is_address
+from shardkv.tools.inspect.cluster.reader_process import DATABASE_FOLDERS, MAX_SPOOLED_BYTES, ReaderProcess, is_address
 from shardkv.tools.inspect.text.formatting import Row
 lazy from shardkv.store.data_file import read_file_sizes  # which loads LMDB
 lazy from shardkv.store.engine import StoreError
@@ -71,7 +73,7 @@ def reader_limit() -> int:
 
 
 def is_worth_own_reader(place: str | Path) -> bool:
-    """Return whether `place` is a large directory, and there is a second core to read it on."""
+    """Return whether `place` is a large directory, and there is a second core to read it on, and room in `TMPDIR`."""
     # The size behind an address is not known, and its reader would take a core from a running peer.
     if reader_limit() < 2 or is_address(place):
         return False
@@ -79,7 +81,16 @@ def is_worth_own_reader(place: str | Path) -> bool:
     for kind in DATABASE_FOLDERS:
         with suppress(OSError, StoreError):  # its reader reports that
             used += read_file_sizes(Path(place, kind)).needed_bytes  # the file's length includes reserved space
-    return used >= LARGE_DISK_BYTES
+    # Early answers, and the readers' copies of running peers, must not take room that one reader at a time would need.
+    needed = MAX_EARLY_ANSWERS * MAX_SPOOLED_BYTES + (MAX_READER_PROCESSES + MAX_EARLY_ANSWERS) * used
+    return used >= LARGE_DISK_BYTES and _free_temporary_bytes() >= needed
+
+
+def _free_temporary_bytes() -> int:
+    try:
+        return shutil.disk_usage(gettempdir()).free
+    except OSError:
+        return 0
 
 
 def reader_batches(places: Iterable[Path]) -> Iterator[list[Path]]:

@@ -304,11 +304,13 @@ class _LostWriteSearch:
         logs = sorted(self.logs.values(), key=lambda log: self._is_representative(log.disk))
         # Not every disk knows the cluster's number of shards. The sides are asked first.
         shards = next(filter(None, (PeerWithSiblings(log.disk.place).shards for log in reversed(logs))), None)
-        with read_ahead(outline_question(log.disk, shards) for log in logs):
-            for done, log in enumerate(logs):
-                progress(done, 2 * len(logs))
-                if outline := read_outline(log.disk, shards):
-                    self.outlines[log.disk.place] = outline
+        for _, numbered in groupby(enumerate(logs), key=lambda pair: self._is_representative(pair[1].disk)):
+            turn = list(numbered)
+            with read_ahead(outline_question(log.disk, shards) for _, log in turn):
+                for done, log in turn:
+                    progress(done, 2 * len(logs))
+                    if outline := read_outline(log.disk, shards):
+                        self.outlines[log.disk.place] = outline
         self.past = {log.disk.place for log in logs if self._is_ancestor_log(log)}
         suspect = self._suspect_shards()
         only = None if suspect is None else sorted(suspect)

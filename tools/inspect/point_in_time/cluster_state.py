@@ -26,7 +26,7 @@ from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail
 from shardkv.tools.inspect.checks.doubts import AvailableDisks, open_doubts
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_client import Unreadable, ask, ask_each, is_address
-from shardkv.tools.inspect.cluster.side_by_side import read_ahead
+from shardkv.tools.inspect.cluster.side_by_side import is_worth_own_reader, read_ahead
 from shardkv.tools.inspect.history.mass_writes import mass_writes_in_progress_at
 from shardkv.tools.inspect.messages.json_lines import from_json
 from shardkv.tools.inspect.messages.row_spool import iter_payload_offsets, write_rows
@@ -258,7 +258,8 @@ class _ClusterQuery:
                 holders.append(group)
             else:  # it has never had these shards
                 group.found = GroupStateAtTime()
-        with read_ahead(group.first_question() for group in holders):
+        large = (group for group in holders if any(map(is_worth_own_reader, group.disks)))
+        with read_ahead(group.first_question() for group in large if self._query.files.separate(group.gid)):
             for group in holders:
                 group.read()
 

@@ -18,11 +18,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
+from shardkv.tools.common.termination import TERMINATION_SIGNALS, raise_on_termination
 from shardkv.tools.testkit.check_crashes.functions import refusal_error
 from shardkv.tools.testkit.powercut.disk import SOCKET_LINK_TARGET, make_symlink_or_socket_file
 from shardkv.tools.testkit.powercut.program import MAX_FOLDER_BYTES
-
-_TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
 class TreeEntry(NamedTuple):
@@ -79,7 +78,7 @@ def moved_aside(folder: Path) -> Iterator[Tree]:
         raise refusal_error(f"{error.filename} cannot be read, and each state needs a copy of it") from None
     for name in (name for name, entry in before.items() if entry.content == SOCKET_LINK_TARGET):
         raise refusal_error(f"{folder / name} is a socket, whose server a copy would lack. Start the server in `setup`")
-    with _raise_on_termination():
+    with raise_on_termination():
         try:
             with _defer_signals():
                 try:
@@ -115,48 +114,12 @@ def _restore_folder(folder: Path, aside: Path, before: Tree, mode: int) -> None:
         aside.parent.rmdir()
 
 
-class _Terminated(BaseException):
-    """Raised on SIGTERM or SIGHUP, so that the user's folder is restored before the process ends."""
-
-
-def _raise_terminated(number: int, _: object) -> None:
-    raise _Terminated(number)
-
-
-def reset_termination_signals() -> None:
-    """Give SIGTERM and SIGHUP their default action back, if `moved_aside` has replaced it. Each forked process calls
-    this first."""
-    for number in _TERMINATION_SIGNALS:
-        if signal.getsignal(number) is _raise_terminated:
-            signal.signal(number, signal.SIG_DFL)
-
-
-@contextmanager
-def _raise_on_termination() -> Iterator[None]:
-    """While the block runs, turn a SIGTERM or SIGHUP that would end the process at once into an exception. The block's
-    cleanup then runs before the process ends. This works only in the main thread."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    try:
-        for number in _TERMINATION_SIGNALS:
-            if signal.getsignal(number) is signal.SIG_DFL:
-                signal.signal(number, _raise_terminated)
-        yield
-    except _Terminated as error:
-        reset_termination_signals()
-        signal.raise_signal(error.args[0])
-        raise SystemExit(128 + error.args[0]) from None  # the first process of a container ignores the signal
-    finally:
-        reset_termination_signals()
-
-
 @contextmanager
 def _defer_signals() -> Iterator[None]:
     """Delay SIGINT, SIGALRM (from pytest-timeout), SIGTERM and SIGHUP until the block ends. This works only in the main
     thread."""
     numbers = (
-        (signal.SIGINT, signal.SIGALRM, *_TERMINATION_SIGNALS)
+        (signal.SIGINT, signal.SIGALRM, *TERMINATION_SIGNALS)
         if threading.current_thread() is threading.main_thread()
         else ()
     )

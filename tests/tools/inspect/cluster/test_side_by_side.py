@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
@@ -17,6 +17,8 @@ from shardkv.tools.cluster.fork_server import StartRequest
 from shardkv.tools.inspect.cluster import reader_client, reader_process, side_by_side
 from shardkv.tools.inspect.cluster.reader_client import answer_to
 from shardkv.tools.inspect.cluster.side_by_side import Question, is_worth_own_reader, read_ahead
+from shardkv.tools.inspect.lost_writes import search
+from shardkv.tools.inspect.point_in_time.row_files import MAX_OWN_FILES, RowFiles
 from tests.support.processes import has_ended
 from tests.support.waiting import until
 from tests.tools.inspect.helpers import all_records, run
@@ -56,6 +58,7 @@ class Readers:
 
 def make_all_disks_large(monkeypatch: pytest.MonkeyPatch, cores: int) -> Readers:
     monkeypatch.setattr(side_by_side, "LARGE_DISK_BYTES", 0)
+    monkeypatch.setattr(side_by_side, "_free_temporary_bytes", lambda: 1 << 50)
     monkeypatch.setattr(os, "process_cpu_count", lambda: cores)
     return Readers(monkeypatch)
 
@@ -135,6 +138,33 @@ def test_neither_an_address_nor_a_single_core_is_worth_another_reader(tmp_path, 
     assert not is_worth_own_reader(tmp_path)
 
 
+def test_no_reader_starts_early_if_it_could_take_the_room_that_the_command_needs(tmp_path, monkeypatch) -> None:
+    make_all_disks_large(monkeypatch, cores=2)
+    monkeypatch.setattr(side_by_side, "_free_temporary_bytes", lambda: 20 << 20)
+    assert not is_worth_own_reader(tmp_path)
+
+
+def test_only_a_limited_number_of_groups_get_files_of_their_own() -> None:
+    with ExitStack() as stack:
+        files = RowFiles(stack)
+        assert len({files.of(gid) for gid in range(300)}) == 1
+        assert sum(map(files.separate, range(300))) == len({files.of(gid) for gid in range(300)}) - 1 == MAX_OWN_FILES
+
+
+@pytest.mark.slow
+def test_lost_reads_the_clusters_sides_after_all_other_disks(used_disks, monkeypatch) -> None:
+    def read_ahead_spy(questions):
+        blocks.append(asked := list(questions))
+        return read_ahead(asked)
+
+    blocks = []
+    monkeypatch.setattr(search, "read_ahead", read_ahead_spy)
+    run("lost", used_disks.folder)
+    others, sides = (block for block in blocks if block and block[0].verb == "outline")
+    groups = [Path(question.places[0]).name.split("-")[1] for question in sides]
+    assert len(set(groups)) == len(groups) < len(others)
+
+
 # --- the limits ------------------------------------------------------------------------------------------------------
 
 
@@ -198,6 +228,7 @@ import json, os, sys
 from shardkv.tools.cli.main import main
 from shardkv.tools.inspect.cluster import reader_process, side_by_side
 side_by_side.LARGE_DISK_BYTES, os.process_cpu_count, real = 0, lambda: 2, reader_process.StartRequest
+side_by_side._free_temporary_bytes = lambda: 1 << 50
 options = lambda place: json.dumps(dict(then=place + ".pid", hangs=True))
 reader_process.StartRequest = lambda _, words, tied: real([{SCRIPTED!r}], ["any", options(words[2])], tied=tied)
 main()
@@ -205,7 +236,7 @@ main()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["Ctrl-C", "SIGINT", "SIGKILL"])
+@pytest.mark.parametrize("end", ["Ctrl-C", "SIGINT", "SIGTERM", "SIGKILL"])
 def test_no_process_outlives_the_command(tmp_path, end: str) -> None:
     peers = [make_peer(tmp_path / name) for name in "ab"]
     (temporary := tmp_path / "tmp").mkdir()
@@ -229,4 +260,4 @@ def test_no_process_outlives_the_command(tmp_path, end: str) -> None:
             with suppress(ProcessLookupError):
                 os.killpg(command.pid, signal.SIGKILL)
     if end != "SIGKILL":
-        assert command.returncode == 130 and not [*temporary.iterdir()]
+        assert command.returncode == (-signal.SIGTERM if end == "SIGTERM" else 130) and not [*temporary.iterdir()]
