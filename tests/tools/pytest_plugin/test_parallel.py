@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import trio
 
 from shardkv.tools.testkit.world.sweeps.sweep import Sweep
 from tests.support.inner_pytest import failure_reports, run_once, run_pytest
+from tests.support.processes import has_ended
 from tests.support.waiting import until
 from tests.tools.installed import WITHOUT_HYPOTHESIS
 
@@ -386,7 +388,12 @@ def test_no_fork_outlives_an_interrupted_pytest(tmp_path, number, monkeypatch):
             said = process.communicate(timeout=200)[0]
         finally:
             process.kill()
-    until(lambda: not any(map(is_running, forks)))
+    try:
+        until(lambda: all(map(has_ended, forks)))
+    finally:
+        for fork in forks:
+            with suppress(psutil.NoSuchProcess):
+                fork.kill()
     if number != signal.SIGKILL:
         assert not list(temporary.glob("sweep-*"))
     if number == signal.SIGINT:
@@ -395,13 +402,6 @@ def test_no_fork_outlives_an_interrupted_pytest(tmp_path, number, monkeypatch):
         report = failure_reports(said)["test_spins"]
         assert "The sweep was stopped at 1:lost: Failed: Timeout" in report
         assert re.search(r"That run was at \S+test_suite.py:\d+, and is repeated by: .* --sim-points 1:lost", report)
-
-
-def is_running(process):
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 def test_a_sweep_foresees_the_disk_states_of_a_single_point_without_using_them_up():

@@ -261,3 +261,11 @@ def test_no_process_outlives_the_command(tmp_path, end: str) -> None:
                 os.killpg(command.pid, signal.SIGKILL)
     if end != "SIGKILL":
         assert command.returncode == (-signal.SIGTERM if end == "SIGTERM" else 130) and not [*temporary.iterdir()]
+
+
+@pytest.mark.medium
+def test_the_folder_of_a_reader_that_was_never_closed_goes_with_the_process(tmp_path) -> None:
+    program = f"from {reader_process.__name__} import *; ReaderProcess('info', ['nowhere'], {{}}); print(os.listdir())"
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, capture_output=True)
+    assert b"shardkv-inspect-" in done.stdout and not [*tmp_path.iterdir()]
