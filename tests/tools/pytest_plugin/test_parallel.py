@@ -173,6 +173,7 @@ EFFECTS = {
     "setattr(request.config, 'last', run)": "changes `last` of pytest's Config",
     "setattr(request.node, 'last', run)": "changes `last` of pytest's Function",
     "request.node.stash.setdefault(KEY, [])": "changes `stash[KEY]` of pytest's Function",
+    "reports.update(second=reports['first'])": "changes `stash[KEY]` of pytest's Session",
     "request.applymarker(pytest.mark.filterwarnings('default'))": "changes `own_markers` of pytest's Function",
     "request.session.addfinalizer(int)": "changes the finalizers of its class, module or session",
     "record_testsuite_property('run', run)": "changes the properties of the test suite",
@@ -223,6 +224,7 @@ def wide():
 @pytest.mark.parametrize("effect, given", [(one, []) for one in {list(EFFECTS)}], ids=range({len(EFFECTS)}))
 @pytest.mark.sim_sweep
 def test_effect(world, effect, given, request, tmp_path, record_testsuite_property):
+    reports = request.session.stash.setdefault(KEY, {{"first": object.__new__(pytest.TestReport)}})
     if (run := world.run(body, world)) == "2:lost":  # neither the first run nor the first in a fork
         eval(effect)
 

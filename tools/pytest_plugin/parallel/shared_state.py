@@ -77,7 +77,8 @@ class SharedState:
                 if self._is_shared(node, name, value):
                     yield f"`{name}` of {owner}", value
             for name, key in self._keys.items():
-                if not _holds_reports(value := node.stash.get(key, None)):
+                value = node.stash.get(key, None)
+                if node is not self._item or not _holds_reports(value):
                     yield f"`stash[{name}]` of {owner}", value
         yield from _logger_settings()
 
@@ -91,7 +92,7 @@ class SharedState:
 
 def _holds_reports(value: object) -> bool:
     """Return whether `value` is where a hook keeps the reports of the current run for fixtures, as pytest advises."""
-    return any(type(one) is pytest.TestReport for one in (value.values() if type(value) is dict else [value]))
+    return set(map(type, value.values() if type(value) is dict else [value])) == {pytest.TestReport}
 
 
 def _logger_settings() -> Iterator[tuple[str, object]]:
