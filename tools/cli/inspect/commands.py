@@ -24,7 +24,7 @@ from shardkv.tools.cli.common import LazyGroup, print_json, resolve_addresses_an
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.fork_server import preload_reader_modules
 from shardkv.tools.common.failure import EXIT_UNREACHABLE, EXIT_USAGE, fail, warn
-from shardkv.tools.common.termination import Terminated, raise_on_termination
+from shardkv.tools.common.termination import call_on_termination
 from shardkv.tools.inspect.cluster.discovery import discover_peers
 from shardkv.tools.inspect.cluster.reader_process import remove_reader_folders
 from shardkv.tools.inspect.text.formatting import Row
@@ -91,12 +91,8 @@ class _InspectGroup(LazyGroup):
         """
         preload_reader_modules()  # while this process loads the subcommand
         try:
-            with raise_on_termination():
-                try:
-                    super().invoke(ctx)
-                except Terminated:
-                    remove_reader_folders()  # the signal will end this process without its exit handlers
-                    raise
+            with call_on_termination(remove_reader_folders):
+                super().invoke(ctx)
         except SystemExit as end:
             if end.code:  # a proven fault stays one, whatever else is not known
                 raise

@@ -269,3 +269,17 @@ def test_the_folder_of_a_reader_that_was_never_closed_goes_with_the_process(tmp_
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, capture_output=True)
     assert b"shardkv-inspect-" in done.stdout and not [*tmp_path.iterdir()]
+
+
+@pytest.mark.slow
+def test_sigterm_does_not_wait_for_a_silent_reader(tmp_path) -> None:
+    peer = make_peer(tmp_path / "a")
+    program = HANGING_COMMAND.replace("lambda: 2", "lambda: 1")  # so that the reader is not announced, and not tied
+    with subprocess.Popen([sys.executable, "-c", program, "inspect", "verify", peer]) as command:
+        reader = process_in(peer.with_suffix(".pid"))
+        try:
+            command.terminate()
+            until(lambda: command.poll() is not None)
+        finally:
+            reader.kill()
+    assert command.returncode == -signal.SIGTERM
