@@ -127,6 +127,7 @@ TABLES = {
     "controllers": Table(
         "shardkv bench controllers --networks reliable --down nobody,follower --rounds 11 --json", controllers
     ),
+    "cores": Table(f"{MEASURE}cores"),
     "demo": Table(f"{MEASURE}demo_picture", page=None),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
     "failure": Table(f"{MEASURE}failure_picture", page=None),
