@@ -82,6 +82,7 @@ class LoadedForLinux:
 
 
 def remove_names():
+    os.process_cpu_count = os.cpu_count  # as `os` defines it where there is no `sched_getaffinity`
     for module, text in MISSING.items():
         names = text.split()
         prefixes = tuple(name[:-1] for name in names if name.endswith("*"))
