@@ -17,5 +17,5 @@ def test_every_planted_bug_was_found() -> None:
 
 
 def test_the_pages_say_how_many_bugs_and_scenarios_there_are() -> None:
-    assert f"all {len(MUTANTS)} bugs" in (DOCS / "internals/simulation.md").read_text()
-    assert f"all {len(entries())} tests and variants" in (DOCS / "internals/simulation.md").read_text()
+    assert f"all {len(MUTANTS)} bugs" in (DOCS / "internals/testing.md").read_text()
+    assert f"all {len(entries())} tests and variants" in (DOCS / "internals/testing.md").read_text()

@@ -1,4 +1,4 @@
-"""Crashes and pauses our controllers at every moment of a change; see docs/internals/crash-tests.md.
+"""Crashes and pauses our controllers at every moment of a change; see docs/internals/testing.md.
 
 A crash can come at every named point in a controller's code, and at every delivery of a message to or from a
 controller. For each of these moments there are three runs: one crashes the leader, one a follower, and one all three

@@ -1,4 +1,7 @@
-"""Bugs in the steps of a change. While no controller crashes or pauses, each change ends as it should."""
+"""Bugs in the steps of a change. While no controller crashes or pauses, each change ends as it should.
+
+`--bug` plants one, and the sweep finds each. Three show only after a crash, and one only after a pause.
+"""
 
 from tests.mutants.planting import Edit, Mutant
 

@@ -59,13 +59,9 @@ def test_the_pages_have_the_counts_and_a_sample_of_each_change_passes() -> None:
         f"| {change} | {one} | {two} | {3 * (one + two)} | {pauses[change]} |\n"
         for change, (one, two) in counts.items()
     )
-    assert rows in (ROOT / "docs/internals/crash-tests.md").read_text(), (
-        f"docs/internals/crash-tests.md must have:\n{rows}"
-    )
+    assert rows in (ROOT / "docs/internals/testing.md").read_text(), f"docs/internals/testing.md must have:\n{rows}"
     total = f"{3 * sum(map(sum, counts.values())):,} crashes and {sum(pauses.values()):,} pauses"
-    assert total in (ROOT / "docs/internals/crash-tests.md").read_text(), (
-        f"docs/internals/crash-tests.md must say {total}"
-    )
+    assert total in (ROOT / "docs/internals/testing.md").read_text(), f"docs/internals/testing.md must say {total}"
 
 
 @pytest.mark.system

@@ -1,4 +1,4 @@
-"""One line that sums up a campaign, for docs/internals/simulation.md, from what `shardkv simulate --json` printed:
+"""One line that sums up a campaign, for docs/internals/testing.md, from what `shardkv simulate --json` printed:
 
 shardkv simulate --seeds 3000 --json > campaign.jsonl
 python -m tests.measure.campaign campaign.jsonl

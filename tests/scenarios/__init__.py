@@ -1,5 +1,8 @@
 """The scenarios of the labs, by name, in the simulated world; `python -m tests.scenarios` plays them.
 
+Histories must be linearizable, and no peer may fail unexpectedly or need to repair its disk.
+`python -m tests.scenarios.planted` plants bugs that the scenarios must find.
+
 Each test was compared with a description of the original. These are all the differences:
 
 * **All tests.** A commit takes time, and the network always has a delay. Peers compact their log when it reaches a

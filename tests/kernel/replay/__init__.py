@@ -9,4 +9,11 @@ which the workload has written down as *facts*.
     workload   what is recorded, and its facts
     checks     what each state must pass
     command    the options, and the choice of a sample
+
+Each flush gives two states: one without the writes since the previous flush, and one with a random half of their
+blocks. The workload includes SQLite, which must lose a commit in at least one state, but never with
+`synchronous=EXTRA`.
+
+To see the trial fail, use `--without-syncs`. On XFS, it also fails with the peers of 1.2.0 (`--python`), which lose
+their tokens.
 """
