@@ -8,6 +8,7 @@ import pytest
 
 from shardkv.tools.cluster.layout import Layout
 from tests.reference.pages import PAGES, api_source
+from tests.surface.names import REACHED
 
 subjects = pytest.mark.parametrize("subject", ["client", "disks", "tests"])
 
@@ -42,3 +43,15 @@ def test_shardkv_cluster_has_the_arguments_of_a_layout() -> None:
     said = {name: ast.literal_eval(value) for name, value in re.findall(r"(\w+)=([^,]+)", signature)}
     layout = {name: value for name, value in asdict(Layout()).items() if name != "source"}  # only commands have one
     assert said == layout | {"cuts": False, "machine": None}
+
+
+def test_a_simulated_cluster_lists_only_what_differs_from_its_base() -> None:
+    page = PAGES["docs/reference/api-tests.md"]
+    base, own = (set(re.findall(rf"^#### {name}\.(\w+)", page, re.MULTILINE)) for name in ("Cluster", "SimCluster"))
+    assert own & base == {"client", "controllers"}
+
+
+def test_each_public_method_of_the_network_without_sockets_has_an_entry() -> None:
+    (members,) = [members for name, members in REACHED.items() if name.endswith(".SimNetwork")]
+    entries = re.findall(r"^### SimNetwork\.(\w+)", PAGES["docs/reference/api-tests.md"], re.MULTILINE)
+    assert entries == members.split()
