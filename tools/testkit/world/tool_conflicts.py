@@ -1,7 +1,7 @@
 """Guards against time-machine and pyfakefs, which patch the same functions as a world does.
 
-If they would conflict, the world fails with `NotSimulated` before the second tool has changed anything. Debuggers are
-handled in `current`.
+If they would conflict, the world fails with `NotSimulated` before the second tool has changed anything. pyfakefs is
+noticed only if it was imported before the world starts, as its pytest plugin does. Debuggers are handled in `current`.
 """
 
 from __future__ import annotations

@@ -59,7 +59,8 @@ def seeded_hash(self: object) -> int:
     """Return a hash for an object that comes from the world's seed instead of its address.
 
     This is used as `__hash__`, so that sets of tasks and connections have the same order in every run. An object that
-    is first hashed outside a host's loop, or that allows no weak references, keeps the hash of its address.
+    is first hashed outside a host's loop, or that allows no weak references, keeps the hash of its address. But its
+    hash changes once a host's loop hashes it too, so a set that was filled at import no longer finds it.
     """
     if (key := id(self)) not in _seeded_hashes_by_object_id:
         if host_or_none() is None or not type(self).__weakrefoffset__:
