@@ -7,6 +7,9 @@ replacement makes a system call, during which the injector can send SIGINT.
 The hooks must never run the signal's handler, or it would raise in a place where Python normally does not, such as
 between the items of `writelines(["a", "b"])`. So they remove themselves before the signal arrives, and return while it
 is still pending.
+
+In `file.write(compute())`, the point before a line's first write interrupts `compute`. Only the action's own process
+has these hooks.
 """
 
 from __future__ import annotations

@@ -269,7 +269,7 @@ class Injector:
         if fault.is_short:
             try:
                 result = _perform_short_write(request, call.size_bytes // 2)
-            except OSError as error:
+            except OSError as error:  # for example, a file that was opened with O_DIRECT takes only whole blocks
                 is_forbidden = error.errno in (errno.EPERM, errno.ENOSYS)
                 self.gaps.add(GAP_SHORT_WRITES if is_forbidden else f"a short write, which failed: {error.strerror}")
                 return None
