@@ -1,6 +1,23 @@
 """The example's test finds these public bugs in the affected versions, and passes with the fixed ones.
 
-Each case installs its pinned package, so none of them runs in CI. `docs/testing/testing-libraries.md` has the table.
+Each case installs its pinned package, so none of them runs in CI. `docs/testing/testing-libraries.md` has the table
+of those with a fixed version. For these reports, no fixed version was tried:
+
+    https://github.com/pgjones/hypercorn/issues/361       the kinds of fault were designed with it in mind
+    https://github.com/OHF-Voice/wyoming/pull/48          `reset` finds it too
+    https://github.com/pymodbus-dev/pymodbus/issues/2580  the client also raises the reported `InvalidStateError`
+    https://github.com/encode/httpcore/issues/564
+    https://github.com/encode/httpcore/issues/642         the report names no single failure
+    https://github.com/encode/httpcore/issues/1093        the call is cancelled at another line than in the report
+    https://github.com/alisaifee/coredis/issues/143       a wrong reply, as in the report, but possibly of another cause
+
+These reports have no test:
+
+    https://github.com/pgjones/hypercorn/issues/177         `pause` reaches its error by another path
+    https://github.com/pgjones/hypercorn/issues/203         not found
+    https://github.com/python-trio/trio-websocket/pull/182  not found
+
+That a failure is the reported bug is model-labelled, from an excerpt of each report.
 """
 
 from __future__ import annotations
