@@ -1,4 +1,7 @@
-"""Statistics of a log's contents by kind, author, key prefix and key (`inspect log --stats`)."""
+"""Statistics of a log's contents by kind, author, key prefix and key (`inspect log --stats`).
+
+Each writing step of a transaction counts as one write. Keys without a separator count under the empty prefix.
+"""
 
 from __future__ import annotations
 

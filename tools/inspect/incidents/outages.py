@@ -3,6 +3,8 @@ cause.
 
 A crash writes nothing. If too many voters crash, nobody is left to record when the outage began. It then has only an
 upper bound, which reaches back to the last time that they were known to be alive.
+
+Outages are judged by the group's present size. If the group has shrunk since, a cause can be incomplete.
 """
 
 from __future__ import annotations
@@ -131,7 +133,13 @@ def _ended_runs_in_outage(group: GroupJournals, gap: CommitGap, since_ms: float,
 
 
 def _without_former_members(group: GroupJournals, down: Sequence[PeerRun], gap: CommitGap) -> list[PeerRun]:
-    """Return `down` without the old disks that may have left the group before the outage in `gap`."""
+    """Return `down` without the old disks that may have left the group before the outage in `gap`.
+
+    A removed voter counts in the outages that ended before its removal was requested. If the journals lack that
+    request, or also have an earlier one, the voter can be named wrongly, or be left out together with the outage. The
+    same holds if its last disk is missing, if a `peer replace` of it failed, or if it died before its disk recorded its
+    promotion to voter. A removed learner can be named wrongly if it died just before the outage.
+    """
     named = [run for run in down if run.restart_ms < inf or run.disk.name in group.group.labels]
     # The disk that died later is the likelier member, so it is judged first.
     for run in sorted((run for run in down if run not in named), key=lambda run: -run.alive_ms):

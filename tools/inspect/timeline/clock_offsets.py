@@ -31,7 +31,10 @@ for about a second behind the entries that are in flight."""
 
 def clock_warnings(paths: Iterable[Path], time_ms: int, gid: int | None = None) -> list[str]:
     """Return sentences about the groups at `paths`, or only about group `gid`, whose time differed from the wall clock
-    at `time_ms`. Disks that cannot be read are left out: the command that asks reports them."""
+    at `time_ms`. Disks that cannot be read are left out: the command that asks reports them.
+
+    If a running or crashed peer has not recorded the end of an offset, all later times get the warning.
+    """
     disks: Counter[int] = Counter()
     recorded: dict[tuple[int, bool], list[int]] = defaultdict(list)
     proven: set[tuple[int, bool]] = set()
