@@ -341,7 +341,11 @@ class _ClusterQuery:
 
     def _earliest_times(self, shards: Collection[int], unread: Sequence[GroupStateReader]) -> list[int]:
         """Return times such that `shards` can be read from the latest of them on. Return an empty list if no such time
-        is known."""
+        is known.
+
+        The result can be too early if shards have moved since, because their new group may have a shorter past. A query
+        for that time then names a later one.
+        """
         # A group has `earliest_ms` only if the time lies before its window.
         window_starts = {group.gid: group.earliest_ms for group in unread if group.earliest_ms}
         # There are first owners only if the time lies before the oldest configuration. Their times are known only if
