@@ -1,5 +1,13 @@
-"""A replay of the log that computes only the states that the caller asks for. docs/internals/inspect-reader.md explains
-why the result is exact."""
+"""A replay of the log that computes only the states that the caller asks for.
+
+An outcome comes from applying an operation to the state before it. A key's history reads every entry, so it finds all
+gaps, but it asks for that state only if the entry may concern the key (`may_concern` in `queries.key_operations`).
+`DeferredReplay` reaches the state by undoing the stored one. `inspect replay` does not skip while it checks the stored
+state.
+
+For one key, the replay also leaves out the writes to other shards. Only two commands can make those matter (see
+`Replay.apply_operation`), and the caller then starts again with all shards. So the result is exact.
+"""
 
 from __future__ import annotations
 
