@@ -11,6 +11,10 @@ That release put keys into other shards, so all groups are migrated together:
    clients cannot connect.
 4. **Verify** each new peer, and compare its counts and hashes with those that the old groups kept.
 
+The old logs are not migrated, so what `shardkv inspect` can tell of the past begins here. Every peer gets a new
+directory, even if its old one was missing. If the controllers' directories are missing, the shards are redistributed
+over the remaining groups.
+
 The rows are streamed. Only the sessions, and the effects of entries that the old state lacks, are in memory.
 
 **The rule**: one rename decides. The result is built in WORK/new, and the old directories are then moved to WORK/old.
