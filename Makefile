@@ -159,11 +159,11 @@ build/api/api.md: setup
 	$(SPHINX) -b markdown docs/api build/api
 
 # The pages are committed, because code hosts do not run Sphinx.
-api: build/api/api.md ## Regenerate docs/reference/api*.md from the docstrings
-	cp build/api/api*.md docs/reference
+api: build/api/api.md ## Regenerate docs/reference/api-*.md from the docstrings
+	cp build/api/api-*.md docs/reference
 
-docs: build/api/api.md ## Check that docs/reference/api*.md are up to date, and build all pages as a site: build/docs/index.html
-	@for page in build/api/api*.md; do diff docs/reference/$${page##*/} $$page || \
+docs: build/api/api.md ## Check that docs/reference/api-*.md are up to date, and build all pages as a site: build/docs/index.html
+	@for page in build/api/api-*.md; do diff docs/reference/$${page##*/} $$page || \
 		{ echo 'the API pages are stale: run `make api`, and commit them' >&2; exit 1; }; done
 	$(SPHINX) -c docs . build/docs
 
