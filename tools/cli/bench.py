@@ -196,6 +196,10 @@ def kv(
     A client is a session with one single-key request outstanding. "wire" clients are a lean load generator, as wrk is
     for HTTP; "client" clients are the Python library. If you give any of the lists, all their combinations are
     measured, instead of the usual cases. --json: one object; its keys are in docs/reference/performance.md.
+
+    In the tables, "CPU us/op" is the CPU time per operation of the leader, of both followers together, and of the load
+    generator. "RPCs/op" counts the requests between peers, "syncs/op" the syncs of all three, and "busy" is the
+    utilization of one core. If the report warns that the load generator saturates a core, use --generators 2.
     """
     from dataclasses import replace
 
@@ -261,6 +265,10 @@ def controllers(
     Example: shardkv bench controllers --picture controllers.svg
     Per case the scenario 5D (seconds, RPCs, operations), and steady use: latencies of queries and of changes, and for how
     long nobody answered. --json: one object; its keys are in docs/reference/performance.md. Exit code 1 if a case failed.
+
+    A killed controller stays down, unless it is the only one: then it restarts after a second. The case "rolling" kills
+    and restarts each in turn. "Nobody answers" is the total downtime: all gaps between replies of over 50 ms, or of over
+    0.5 s on the unreliable network.
     """
     from shardkv.tools.bench import controllers as bench_controllers
     from shardkv.tools.bench.controllers import controllers_charts, controllers_tables
