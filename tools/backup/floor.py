@@ -11,6 +11,15 @@ and the copy may have been restored before, and neither can be asked. Two facts 
 
 The new cluster's configurations begin at `min_config_num_for_change_counter(floor)`, so the first point holds there,
 too.
+
+The floor can still be too low, and the operator must then give `above`:
+
+* The old cluster made `SKIPPED_CONFIG_NUMBERS` changes or more after the copy, or its last configuration is for another
+  reason above the new cluster's first one.
+* This machine's clock is behind that of an earlier restore. `restore` warns only if it is behind the backup's time.
+* An earlier restore had a higher base, because it was given `above` or a newer copy. Each restore of an already
+  restored cluster adds about 500 to the configuration's number, and versions pass 2^53 at the number 8,192.
+* A cluster that came from an earlier restore had a cancelled move or a recovery, either of which raises its versions.
 """
 
 from __future__ import annotations
