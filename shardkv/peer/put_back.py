@@ -2,7 +2,21 @@
 (`put_back_rescued_copy`).
 
 **The rule**: a stale copy never returns, because the peer would forget votes and acknowledged writes. In any doubt
-nothing is moved, and the operator decides. docs/internals/rescue.md has the argument.
+nothing is moved, and the operator decides.
+
+The copy must have every promise that the peer has made, and the peer must have made none since. Both hold:
+
+1. **The copy is complete.** The peer stops serving before it copies, and each promise was committed to the open files
+   before it was sent. The folder gets its name only when all of it is durable (`shardkv.store.rescue`).
+2. **No other process serves meanwhile.** From its start to its exit, a peer holds a lock on its directory itself, which
+   deleting files cannot break.
+3. **The marker fits only this copy** (`shardkv.peer.rescue_marker`).
+4. **No peer has run since.** Each start durably deletes the marker before it opens a database, even if the copy was
+   taken away. A copy without a marker never returns by itself.
+5. **Nothing newer is displaced** (`_put_back_refusal`). A missing file has no promises to lose.
+
+This assumes that nobody rolls the whole volume back to a snapshot, which keeps inodes and change times. That makes any
+peer go back in time, with or without a copy.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@ the copy back (`shardkv.peer.put_back`).
 
 **The rule**: until the copy is durable, the peer exits only after a second signal, or if its whole directory is gone.
 Meanwhile it takes no part in Raft, and its ports only report why (`shardkv.peer.waiting`).
+
+A crash during the rescue is not harmless. Before the copy has its name, the deleted files are lost. Between the name
+and the marker, the copy is whole, but needs an operator. And a file that is deleted while it is closed is not rescued.
+That includes the instant between closing and reopening it, after a lost lock file or a shrink.
 """
 
 from __future__ import annotations
@@ -61,7 +65,8 @@ async def rescuing_after_errors(
     """Run a peer in this block. If it fails while it has deleted files open, copy these before it ends, as
     `copy_deleted_databases_and_fail` does.
 
-    The deletion itself can make a start fail, before there is a replica that would notice it.
+    The deletion itself can make a start fail, before there is a replica that would notice it. If state/ was not open
+    yet, the copy has only log/, and needs an operator.
     """
     try:
         yield

@@ -2,8 +2,8 @@
 
 It is a file in the peer's directory, which names the copy and has the *fingerprints* of its folder and its data files.
 No program can give a file a fingerprint of its choice. So the marker fits only the files that the peer wrote, and only
-until somebody moves, unpacks or uses them (docs/internals/rescue.md). It also has the fingerprints of the copy's
-*sources*, the data files that it was made from.
+until somebody moves, unpacks or uses them. It also has the fingerprints of the copy's *sources*, the data files that it
+was made from.
 
 Nothing here opens a database, so a damaged one cannot kill the caller.
 """

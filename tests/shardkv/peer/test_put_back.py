@@ -1,6 +1,6 @@
 """Which rescued copies a start puts back, which it refuses, and what a crash in between leaves.
 
-Attempts to break the argument of docs/internals/rescue.md, and what happens:
+Attempts to break the argument in `shardkv.peer.put_back`, and what happens:
 
 * An archive brings an old `rescued-*` folder back, with its marker. Unpacked files have new change times, even if they
   get the old inode numbers. The start refuses. Beside a fresh copy it makes two copies, which is refused too.
