@@ -25,7 +25,8 @@ peer does not vote, campaign or count for a majority. So it cannot help to elect
 entry. `HardState.log_end` shows that the last entries are missing even if nothing else does.
 
 The only voter of a group cannot get entries from anybody. It refuses to start. But a damaged log may hide that a peer
-is the only voter. So readable entries behind the damage are saved before they are cut (docs/internals/log-repair.md).
+is the only voter: the damaged entry may be the one that removed its last partner. So every peer saves the readable
+entries behind the damage before it cuts them (`shardkv.peer.cut_entries`).
 """
 
 from __future__ import annotations
