@@ -62,6 +62,9 @@ def version_floor_for_recovery(num: int, wall_ms: int) -> int:
 
     Controllers that were rebuilt twice may reach the same `num` through `version_floor_for_restore`. So the floor
     includes a part from the clock that orders the two, within the first half of that configuration's range of versions.
+
+    Versions can still repeat if all surviving data is from before an earlier jump of the configuration's number, and a
+    recovery or a cancelled move came after that jump.
     """
     return counter_base_of_config(num) + 1000 * (wall_ms - FLOOR_EPOCH_MS) % _VERSIONS_PER_CONFIG // 2
 
