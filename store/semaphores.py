@@ -10,6 +10,17 @@ whether the file is still in use.
 
 **The rule**: touch only the semaphores that were made for this very lock file. A copy of it has the names of its
 original.
+
+These cases remain:
+
+* There is no link if the database is on another volume than the temporary folder, if the kill came during the opening,
+  or if macOS has cleared that folder. A lock.mdb that is then deleted or replaced leaves its semaphores until the next
+  boot. A writer also replaces that file, for example when it shrinks the database.
+* A process that is killed at the start of a read may hold the readers' lock, and then blocks a running writer too. The
+  writer cannot free the lock while it runs: a semaphore has no owner, so a killed holder looks like a paused one, and
+  two holders could read wrong data.
+* LMDB's `mdb_copy` holds the write lock for a moment, and a writer that starts cannot tell a paused one from a killed
+  writer.
 """
 
 from __future__ import annotations
