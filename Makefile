@@ -15,6 +15,7 @@ OTHER_TOOLS := debugpy pyfakefs time-machine
 # Python has.
 SERVICES := gunicorn pyuwsgi uvloop gevent
 
+# The pins hold for Python 3.15. A newer Python gets the latest packages.
 PINS := .ci/constraints.txt
 BASE_PYTHON = "$$($(PY) -ISc 'import os, sys; print(os.path.realpath(sys.executable))')"
 INSTALL := install -qq --root-user-action=ignore
@@ -44,6 +45,7 @@ OTHER_TESTS = not long and not ($(BASIC_TESTS))
 REMAINING_TESTS = (system or not virtual) and not process and $(OTHER_TESTS)
 
 # Of `make test-changed`: the branch or commit to compare with, and which tests of the chosen files run.
+# SINCE=HEAD counts only what is not committed.
 SINCE ?= main
 CHANGED_TESTS ?= not long
 
@@ -118,6 +120,7 @@ test-rest: setup ## Run all tests that those five leave out, except the `long` o
 	$(PY) -m pytest -m "not forking and $(REMAINING_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 # One test at a time: each counts all named semaphores.
+# To run the quick tests in the imitation: tests/macos/imitate make test PY=python
 test-macos: setup ## Run the tests of the port to macOS, in an imitation on Linux; needs root and `make test-tools`
 	tests/macos/imitate pytest tests/macos $(ARGS)
 

@@ -3,6 +3,10 @@ test as soon as it has ended.
 
 A test's time includes its fixtures, and all processes that descend from pytest's. Where the system has no
 `tests.support.task_clock`, it includes only those that the test has waited for, and the summary says so.
+
+A line has the test's own CPU seconds, those of all processes, its real seconds, and its name. It counts all that runs
+while the test does, including what earlier tests have left running, and the start of a fork server if the test is the
+first to need one.
 """
 
 import os
