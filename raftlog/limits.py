@@ -43,7 +43,8 @@ class NodeLimits:
     apply_s: float = 0.02
     """A turn applies no further entry after this time."""
     flush_idle_s: float = 2.0
-    """A flush is due when effects have waited for this time. docs/internals/decisions.md says why."""
+    """A flush is due when effects have waited for this time. A key that changes often is written only once
+    meanwhile."""
     snapshot_retry_s: float = 0.5
     """A chunk of a snapshot is sent again if there is no reply in this time, and no bytes move to the peer."""
     snapshot_patience_s: float = 10.0

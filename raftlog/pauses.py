@@ -6,6 +6,11 @@ drops or holds back is lost or late.
 
 A woken peer believes a time in two cases: when it has run long enough to have read all that was waiting, or when that
 time has kept up with its own count. Without the second case, a peer that stalls again and again would never take entries.
+
+Until then it drops votes, but it still answers heartbeats, or a short stall could cost the leader its majority. It
+takes no entries: if it took them and then crashed, it would restart with a complete log and a wrong estimate of the
+time, and an election would trust that estimate. A peer whose own count has run too far ahead must wait, because it
+cannot tell its own error from a message that has waited.
 """
 
 from __future__ import annotations
