@@ -49,7 +49,8 @@ def token() -> None:
 def add(name: str, role: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
     """Create a token and print it. It is shown only once.
 
-    A file to which the output is redirected is made private first.
+    A file to which the output is redirected is made private first. If its mode cannot be changed, it is refused if all
+    users may read it, but not if only its group may.
 
     The role `read` allows reading keys, and `write` also writing them. `admin` allows everything else too: stopping
     peers, changing the configuration, reading disks, and managing tokens.
