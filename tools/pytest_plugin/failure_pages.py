@@ -4,6 +4,8 @@
     2. The process that ran the test draws the page when it logs the report. Sweeps and `--shrink` log few of their runs.
     3. The page travels on the report, and the process in which pytest was started writes it.
 
+A test that is expected to fail gets no page. Of several clusters, the page shows the one that got the last step.
+
 **The rule**: a page that cannot be made costs one line. It never raises, warns or changes an outcome.
 """
 

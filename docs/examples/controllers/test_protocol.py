@@ -6,6 +6,14 @@
 Each test stages one situation, and `operate` makes the same checks after all of them. A sweep repeats a whole test for
 each point, so several short tests cost much less than one long one.
 
+Some bugs show only in these situations, which a churn never stages:
+
+* A replaced leader wakes up, and goes on with its step. Its late freeze may stop a shard that has left and come back.
+* A replaced leader is asked, or leads again without a restart. It may answer or plan with an old configuration.
+* A change is cancelled just as a shard is installed. The shard may end up with two owners.
+* Joins and leaves compete, or a request is repeated after later changes. A request may be carried out twice, or be
+  refused although it took place.
+
 A sweep causes one fault in each run. `Operator.is_interrupted` waits for that fault, so that a test can add a second
 one at the same moment: a group goes away, or the change is cancelled. The sweep's first run has no fault and skips
 that part of the test, which therefore adds no points.

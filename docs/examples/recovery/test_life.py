@@ -1,7 +1,15 @@
 """A controller's whole life, with a crash at each point. The churn's workload and the audit do most of the checking.
 
-It never reaches these points: form.*, job.*, move.upgrade.*, move.withdraw.*, reply, rewrite.*, shrink.*,
-snapshot.drop.*, upgrade.*, write.*
+It never reaches these points, each of which needs something else:
+
+    form.*                      a group whose peers create their own disks, as with `shardkv serve --new`
+    upgrade.*, move.upgrade.*   a cluster at an older level
+    move.withdraw.*             a change that is cancelled just as a shard is installed
+    reply                       a client's write of a key, which goes to a shard group
+    rewrite.*                   damage to the log of a running peer
+    shrink.*, snapshot.drop.*   a disk that is nearly full
+    write.*                     a kvsrv in place of the controllers' Raft group
+    job.*                       a write that has no name of its own
 """
 
 import pytest

@@ -5,6 +5,16 @@
    what it spoils there would look right to the audit of the next start.
 3. When the peer has applied its log up to the recovered commit index, compare its state with the disk reader's replay.
    Do so again at the last recovered entry, if the group commits that.
+
+A *gap* is the reason why a restart is not fully audited. After each gap, this is still compared:
+
+* A damaged log: term and vote, and that a peer which has lost entries may not vote. The rest is compared with the
+  repaired disk.
+* A damaged or lost state: term, vote, members and log.
+* The test's own state machine, or a replay that did not finish or has failed: all but the state. If the audit's replay
+  has met a bug, and the peer gets through the same entries, the test fails.
+* A run before the restart that `running` has not fully checked: all, but the disk itself may be wrong.
+* An unreadable log, or a peer that ended in its start: nothing.
 """
 
 from __future__ import annotations

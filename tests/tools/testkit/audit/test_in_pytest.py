@@ -96,7 +96,8 @@ def test_a_sample_of_the_life_passes_and_it_names_the_points_that_it_misses(tmp_
     assert "1 passed" in said and re.search(r": 3 of \d+ crashes", said), said
     assert int(re.search(r"(\d+) of \d+ restarts fully", said)[1]) > 20, "the restarts of all runs count"
     reached = set(re.search("reached: (.*)", said)[1].split())
-    named = re.findall(r"[a-z.*]+", life.split('"""')[1].partition("these points:")[2])
+    first_column = re.findall(r"(?m)^    (\S.*?)  ", life.split('"""')[1])
+    named = ", ".join(first_column).split(", ")
     assert crash_point_descriptions().keys() - reached == {
         point for point in crash_point_descriptions() if any(fnmatchcase(point, one) for one in named)
     }
