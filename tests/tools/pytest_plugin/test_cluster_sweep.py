@@ -265,6 +265,7 @@ def test_a_sweep_finds_a_late_freeze_and_its_command_reproduces_it(installed: In
 
     page = (ROOT / "docs/testing/crash-points.md").read_text(encoding="utf-8")
     pages_tests = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    pages_tests.append((ROOT / "docs/examples/controllers/test_two_pauses.py").read_text(encoding="utf-8"))
     (tmp_path / "test_page.py").write_text("\n".join([*pages_tests, SWEEP_OF_FREEZES]))
     (tmp_path / "conftest.py").write_text(OBEY_LATE_FREEZES)
     said = pytest_says("-k", "[sim]")

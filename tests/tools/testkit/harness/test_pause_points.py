@@ -18,7 +18,7 @@ from shardkv.tools.testkit.harness.scenario import annotate_steps
 from shardkv.tools.testkit.harness.watchdog import find_peer_processes
 from shardkv.tools.testkit.sim_cluster.crash_points import watch_named_points
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
-from tests.support.pages import ROOT, code_blocks
+from tests.support.pages import ROOT
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
 SERVER = "server-1-0"
@@ -154,9 +154,8 @@ def test_a_later_point_is_reached_only_after_the_pause(simulate: Simulate, call:
     simulate(body, groups=2)
 
 
-async def test_the_manual_stops_a_leader_twice(shardkv_both, tmp_path):
-    page = (ROOT / "docs/testing/crash-points.md").read_text(encoding="utf-8")
-    (program := tmp_path / "page.py").write_text(code_blocks(page, "python")[-1])
+async def test_the_manual_stops_a_leader_twice(shardkv_both):
+    program = ROOT / "docs/examples/controllers/test_two_pauses.py"
     await runpy.run_path(str(program))["test_a_leader_stops_twice"](shardkv_both)
 
 
