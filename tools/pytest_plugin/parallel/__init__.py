@@ -5,7 +5,8 @@ try those ahead of time, each from the test's beginning and with fixtures of its
 that of a serial sweep, whichever fork is faster.
 
 **The rule**: a fork's result counts only if its run has passed, and has left nothing behind that pytest's own process
-would then lack. Every other run is repeated in that process.
+would then lack. Every other run is repeated in that process. If a run fails in a fork but passes there, the whole sweep
+is repeated there. From the first run that leaves something behind, the sweep is serial, so that effect happens once.
 
     runner        decides where each run happens, and when forks are worth their price
     forks         the forks, and the runs that each has been given
