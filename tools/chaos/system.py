@@ -192,7 +192,12 @@ class System:
         return all(is_listening(member.port) for member in self.members)
 
     def leader(self, members: Sequence[Member]) -> Any:
-        """Which of these members leads. All of them are running. None if there is no leader, or if you do not know."""
+        """Which of these members leads. All of them are running. None if there is no leader, or if you do not know.
+
+        A fault that is aimed at the leader hits any member if this method names none within five seconds, and the
+        report says how often that happened. If it never names one, the run is `incomplete`. Without this method, a
+        system of several members cannot ask for `kill-leader` or `pause-leader` by name.
+        """
         return None
 
     async def start(self, member: Member) -> None:
