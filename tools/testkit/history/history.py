@@ -11,6 +11,7 @@ all that the key ever had, and each further put adds 1.
 from __future__ import annotations
 
 import json
+import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet
@@ -400,10 +401,11 @@ def _parse_time(row: dict[str, Any], name: str) -> float:
     found = row.get(name)
     if isinstance(found, bool) or not isinstance(found, int | float):
         raise BadHistory(f"{name} is a number of seconds, not {found!r:.40}")
-    # Python's JSON decoder accepts NaN and Infinity. This form of the test catches both.
-    if not abs(found) < FOREVER:
-        raise BadHistory(f"{name} is {found}")
-    return float(found)
+    # Python's JSON decoder accepts NaN, Infinity and integers that no float can hold. This form of the test catches all.
+    if not abs(found) <= sys.float_info.max:
+        raise BadHistory(f"{name} is {found!r:.40}")
+    # A float would round a Unix time in nanoseconds, and so make an operation concurrent with the next one.
+    return float(found) if float(found) == found else found
 
 
 def _parse_non_negative_int(row: dict[str, Any], name: str) -> int | None:

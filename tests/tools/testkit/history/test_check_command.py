@@ -53,6 +53,15 @@ def test_json_and_html(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize(("gap", "expected"), [(0, 0), (1, 1)])
+def test_unix_times_in_nanoseconds_are_compared_exactly(gap: int, expected: int, tmp_path: Path) -> None:
+    now = 1_800_000_000 * 10**9
+    put = {"op": "put", "key": "k", "value": "v", "start": now, "end": now + 10, "result": "ok"}
+    stale_get = {"op": "get", "key": "k", "start": now + 10 + gap, "end": now + 20, "result": "no key"}
+    code, output = run("-", "--html", str(tmp_path / "why.html"), text=json.dumps([put, stale_get]))
+    assert (code, output.split(":")[0]) == (expected, "key k" if expected else "ok"), output
+
+
 def test_a_search_that_is_cut_short_is_told_apart() -> None:
     assert run("-", "--steps", "1", text=LEGAL)[0] == 4
 
@@ -81,6 +90,7 @@ def test_what_cannot_be_read(tmp_path: Path) -> None:
         ('{"op": "get", "key_hex": "zz", "start": 0}', "line 1"),
         ('{"op": "get", "key": 5, "start": 0}', "key is text"),
         ('{"op": "get", "key": "k", "start": 1e999}', "start is"),
+        pytest.param(json.dumps({"op": "get", "key": "k", "start": 10**400}), "start is", id="beyond a float"),
     ],
 )
 def test_a_bad_line_is_named(line: str, why: str) -> None:
