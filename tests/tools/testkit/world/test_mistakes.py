@@ -99,5 +99,5 @@ def test_a_seed_repeats_exactly(kind) -> None:
 
 
 def test_the_page_counts_them() -> None:
-    page = (Path(__file__).parents[4] / "docs/internals/crash-tests.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs/internals/testing.md").read_text(encoding="utf-8")
     assert len(SERVERS) == 12 and "[Twelve small servers]" in page
