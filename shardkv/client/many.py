@@ -11,7 +11,8 @@ their first attempts itself (`first_attempt`).
 
 * A key gets the error that it would get alone. So a batch that is refused, which had no effect, is sent again in parts.
 * Each request has the whole deadline. If a shard or a group answers nothing for that long, its remaining keys are not
-  sent. Otherwise a large call to a cluster that is down would wait for one deadline after another.
+  sent. Otherwise a large call to a cluster that is down would wait for one deadline after another. So such a call
+  ends after one deadline, or after two if the cluster fails during the call.
 """
 
 from __future__ import annotations

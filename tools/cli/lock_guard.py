@@ -6,7 +6,8 @@ as a script, with the standard library only, so that it starts quickly.
 
 At a terminal, the command stays in the holder's process group. Only one group can be in the foreground, and the command
 must share the keyboard with a pager after it and with the script that called it. So its processes are found by descent:
-see `CommandProcesses`. Without a terminal, the command leads a process group.
+see `CommandProcesses`. A signal that a program sends to that whole group can reach the command twice: directly, and
+passed on by the holder. Without a terminal, the command leads a process group.
 
 The holder sends these messages:
 
