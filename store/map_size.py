@@ -60,7 +60,8 @@ def reader_map_size(file_bytes: int) -> int:
     """Return the map size for reading a file that another process is still extending.
 
     LMDB refuses new transactions once the file has outgrown the map, and cannot resize it while one is open. If the
-    address space is limited, the map is kept small, because the reader needs that space as memory.
+    address space is limited, the map is kept small, because the reader needs that space as memory. `shardkv inspect`
+    can then fail with MDB_MAP_RESIZED, if a running peer's file grows by more than `MAP_HEADROOM_BYTES` meanwhile.
     """
     is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
     return _round_up_to_pages(file_bytes + MAP_HEADROOM_BYTES) if is_limited else default_map_size(file_bytes)

@@ -8,6 +8,9 @@ macOS cannot list the names, and lock.mdb may be deleted, replaced or overwritte
 hard link to it in the user's temporary folder, named after the semaphores. LMDB's file locks show through the link
 whether the file is still in use.
 
+So a database's next writer frees a lock that a killed writer held. Unused semaphores are removed at the next opening,
+by the command or test that killed the peer, and by `shardkv down`.
+
 **The rule**: touch only the semaphores that were made for this very lock file. A copy of it has the names of its
 original.
 
