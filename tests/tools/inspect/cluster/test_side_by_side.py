@@ -236,8 +236,8 @@ main()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["Ctrl-C", "SIGINT", "SIGTERM", "SIGKILL"])
-def test_no_process_outlives_the_command(tmp_path, end: str) -> None:
+@pytest.mark.parametrize("end", ["Ctrl-C", "SIGINT", "SIGTERM", "SIGKILL", "kill -9 %1"])
+def test_no_process_or_folder_outlives_the_command(tmp_path, end: str) -> None:
     peers = [make_peer(tmp_path / name) for name in "ab"]
     (temporary := tmp_path / "tmp").mkdir()
     with subprocess.Popen(
@@ -250,8 +250,13 @@ def test_no_process_outlives_the_command(tmp_path, end: str) -> None:
             readers = [process_in(peer.with_suffix(".pid")) for peer in peers]
             family = psutil.Process(command.pid).children(recursive=True)
             assert set(readers) < set(family)
+            assert len([*temporary.iterdir()]) == len(readers)
+            for folder in temporary.iterdir():
+                (folder / "copy").touch()
             if end == "Ctrl-C":
                 os.killpg(command.pid, signal.SIGINT)
+            elif end == "kill -9 %1":  # a shell kills the whole process group
+                os.killpg(command.pid, signal.SIGKILL)
             else:
                 command.send_signal(signal.Signals[end])
             until(lambda: all(map(has_ended, family)))
@@ -259,8 +264,8 @@ def test_no_process_outlives_the_command(tmp_path, end: str) -> None:
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(command.pid, signal.SIGKILL)
-    if end != "SIGKILL":
-        assert command.returncode == (-signal.SIGTERM if end == "SIGTERM" else 130) and not [*temporary.iterdir()]
+    assert command.returncode == {"Ctrl-C": 130, "SIGINT": 130, "SIGTERM": -signal.SIGTERM}.get(end, -signal.SIGKILL)
+    assert not [*temporary.iterdir()]
 
 
 @pytest.mark.medium
