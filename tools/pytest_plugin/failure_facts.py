@@ -16,8 +16,8 @@ from shardkv.tools.common.failed_test import FailedTest
 from shardkv.tools.common.failure_page import FailureMoment, page_with_failure
 from shardkv.tools.common.page import Page
 from shardkv.tools.common.user_code import user_lines
+from shardkv.tools.inspect.report.redaction import TokenRedactor
 from shardkv.tools.pytest_plugin.items import PageSubject, repro_command
-from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
@@ -77,8 +77,8 @@ def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) 
     injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, record.steps)}
     accidents = tuple(one for one in verdict.incidents if (one.finding, one.peers) not in injected)
     disks = VerdictWithMassWrites(replace(verdict, incidents=accidents), read_peer_traces(verdict))
-    page = disks.page(record=record, hide=secrets.hide)
-    return secrets.hide(page.html()), [secrets.hide(line) for line in maybe_lines(record.client_calls, disks.effects)]
+    html = disks.html(record=record, secrets=secrets)
+    return html, [secrets.hide(line) for line in maybe_lines(record.client_calls, disks.effects)]
 
 
 def _exception_path_to_first_leaf(error: BaseException) -> list[BaseException]:

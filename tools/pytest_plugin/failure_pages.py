@@ -132,7 +132,7 @@ def _escape_lone_surrogates(text: str) -> str:
 def _file_stem(test: str) -> str:
     """Return the name of the page for the node id `test`, without a suffix, and without tokens in its parameters."""
     from shardkv.raftlog.net.access import redact_tokens
-    from shardkv.tools.pytest_plugin.redaction import TokenRedactor
+    from shardkv.tools.inspect.report.redaction import TokenRedactor
 
     name = TokenRedactor([], "").hide(redact_tokens(test.partition("::")[2]))
     encoding = sys.getfilesystemencoding()  # it may lack a letter, and the limit of a name's length is in bytes

@@ -6,8 +6,8 @@ from hashlib import sha256
 import pytest
 
 from shardkv.raftlog.net.access import Role
+from shardkv.tools.inspect.report.redaction import TokenRedactor
 from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES, show_change
-from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from shardkv.tools.testkit.harness.call_arguments import bounded_copy, keys_in_copy
 from shardkv.tools.testkit.sim_cluster.tcp import TOKENS_BY_ROLE
 

@@ -18,7 +18,7 @@ from shardkv.raftlog.storage import LOG_TABLES, append_entries, write_group_and_
 from shardkv.raftlog.types import HardState, VotingMode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.checks.findings import Finding, Verdict
-from shardkv.tools.inspect.report.verdict_page import verdict_page
+from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire import protocol as p
 from shardkv.wire.shard_copy import encode_entries, encode_live_copy_position, new_empty_shard_summary
@@ -167,7 +167,8 @@ def test_a_new_disk_of_an_old_member_is_a_fault(tmp_path: Path, ids: dict[int, i
 
 @pytest.mark.parametrize("kind", ["accepted-loss", "not-served", "not-read", "behind"])
 def test_the_page_is_green_only_without_reservations(kind) -> None:
-    page = verdict_page(Verdict("fine", None, None, (), (Finding("note", kind, "all together", "text"),)), [])
+    verdict = Verdict("fine", None, None, (), (Finding("note", kind, "all together", "text"),))
+    page = VerdictWithMassWrites(verdict, []).page()
     assert ("Fine" in page.verdict, page.bad) == ((True, False) if kind == "behind" else (False, None))
 
 

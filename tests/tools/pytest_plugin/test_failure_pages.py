@@ -15,11 +15,12 @@ import pytest
 import shardkv.disks
 from shardkv.raftlog.net.access import Token, token_id
 from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE, read_record
+from shardkv.tools.inspect.report.redaction import TokenRedactor
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.tools.pytest_plugin import failure_pages
-from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from tests.support.chromium import chromium
 from tests.support.inner_pytest import failure_reports, run_test_file
+from tests.tools.inspect.helpers import run as inspect
 from tests.tools.page_contents import PageContents
 
 CLUSTERS = """
@@ -214,16 +215,18 @@ def test_real(shardkv_cluster):
 @pytest.mark.real_starts  # a forked pytest has the simulator, which this page must do without
 def test_the_page_of_real_processes_has_no_secret(tmp_path):
     report = failure_reports(run(tmp_path, REAL))["test_real"]
-    html = Path(page_line(report)).read_text()
     (record,) = tmp_path.glob(f"runs/test_real0/cluster-1/{RECORD_FILE}")
-    entries = zlib.decompress(urlsafe_b64decode(re.search(r'id="packed"[^>]*>([^<]*)', html)[1])).decode()
-    assert "stored-token" in entries and f"the test killed it ({line_of(REAL, 'the kill')})" in PageContents(html).words
-    assert f"put plain = 0x{bytes(range(0xE0, 0x100)).hex()}" in entries
-    shown = html + entries + record.read_text()
-    for name in "admin.token", "cluster.secret", "../issued":
-        token = Token.parse((record.parent / name).read_text())
-        for digits in token.secret.hex(), token.verifier.hex(), token.secret.hex().encode().hex():
-            assert not [at for at in range(len(digits) - 15) if digits[at : at + 16] in shown], name
+    inspect(record.parent, "--html", again := tmp_path / "again.html")
+    for html in Path(page_line(report)).read_text(), again.read_text():
+        entries = zlib.decompress(urlsafe_b64decode(re.search(r'id="packed"[^>]*>([^<]*)', html)[1])).decode()
+        assert "stored-token" in entries
+        assert f"the test killed it ({line_of(REAL, 'the kill')})" in PageContents(html).words
+        assert f"put plain = 0x{bytes(range(0xE0, 0x100)).hex()}" in entries
+        shown = html + entries + record.read_text()
+        for name in "admin.token", "cluster.secret", "../issued":
+            token = Token.parse((record.parent / name).read_text())
+            for digits in token.secret.hex(), token.verifier.hex(), token.secret.hex().encode().hex():
+                assert not [at for at in range(len(digits) - 15) if digits[at : at + 16] in shown], name
     crashes = [event.peer for event in shardkv.disks.open(record.parent).timeline() if event.kind == "crash"]
     assert crashes == ["server-1-0"]
     assert [file.stat().st_mode & 0o777 for file in (record, Path(page_line(report)))] == [0o600, 0o600]

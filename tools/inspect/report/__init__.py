@@ -15,5 +15,6 @@ For a browser:
     crash_table     lists the crashes and recoveries
     log_excerpt     chooses and reads the entries that the page lists
     log_browser     packs the entries for the script in `log_browser.js`
+    redaction       hides the tokens in a page
     shiviz          writes the events with vector clocks, for the viewer ShiViz
 """

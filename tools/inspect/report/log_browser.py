@@ -10,7 +10,7 @@ import json
 import zlib
 from base64 import urlsafe_b64encode
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from shardkv.shell import command
@@ -48,9 +48,10 @@ def log_browser(
     events: Sequence[Event],
     incidents: Sequence[Incident],
     paths: Sequence[Path],
+    hide: Callable[[str], str],
 ) -> HtmlBlock | None:
     """Build the log browser widget for the HTML page, or return None if no peer has a log. `paths` are the directories
-    to put into suggested commands."""
+    to put into suggested commands. `hide` removes secrets from the data, before that is compressed."""
     logs = [trace for trace in traces if trace.head.last.index]
     if not logs:
         return None
@@ -68,7 +69,8 @@ def log_browser(
         # A configuration whose entry is not known to be committed may never have counted.
         "configs": [_encode_config(config) for config in configs if config.committed] if has_controllers else None,
     }
-    packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(excerpt.entries)}]]".encode())).decode()
+    text = hide(f"[{json.dumps(rest)},[{','.join(excerpt.entries)}]]")
+    packed = urlsafe_b64encode(zlib.compress(text.encode())).decode()
     style, markup, script = (Path(__file__).with_suffix(end).read_text("utf-8") for end in (".css", ".html", ".js"))
     data = f'<script id="packed" type="text/plain">{packed}</script>'
     return HtmlBlock("Log", f'<style>{style}</style>{markup}{data}<script type="module">{script}</script>')

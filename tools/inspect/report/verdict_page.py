@@ -4,7 +4,7 @@ assembles its parts."""
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -36,6 +36,7 @@ from shardkv.tools.inspect.report.finding_blocks import finding_blocks, finding_
 from shardkv.tools.inspect.report.incident_cards import CardBuilder
 from shardkv.tools.inspect.report.log_browser import log_browser
 from shardkv.tools.inspect.report.log_excerpt import read_excerpt
+from shardkv.tools.inspect.report.redaction import TokenRedactor
 from shardkv.tools.inspect.report.timeline_page import build_timeline_page, group_headings, time_axis
 from shardkv.tools.inspect.report.verdict_text import (
     PEER_TABLE_COLUMNS,
@@ -93,14 +94,22 @@ class VerdictWithMassWrites:
         self.effects = CallEffects()
         """What the logs made of the calls of a failed test, once its page is built."""
 
+    def html(
+        self, *, redact: bool = False, record: ScenarioRecord | None = None, secrets: TokenRedactor | None = None
+    ) -> str:
+        """Return the text of `page`, without the tokens that `secrets` finds. By default, those are the tokens of the
+        cluster in whose directory the peers are."""
+        hide = (secrets or _redactor_for_peers(Path(peer.place) for peer in self.verdict.peers)).hide
+        return hide(self.page(redact=redact, record=record, hide=hide).html())
+
     def page(
         self, *, redact: bool = False, record: ScenarioRecord | None = None, hide: Callable[[str], str] = str
     ) -> Page:
         """Build the HTML page. `record` is what a test has recorded. It defaults to the record stored beside the disks,
         if there is one and `redact` is false.
 
-        `redact` replaces each value by a salted hash. `hide` removes secrets from the text of each entry, which has to
-        happen here because the page holds the entries in compressed form.
+        `redact` replaces each value by a salted hash. `hide` removes secrets from the parts that the page holds in
+        compressed or shortened form, where they could not be found later.
         """
         # A test's message and code may quote values.
         if record is None and len(self._paths) == 1 and not redact:
@@ -173,8 +182,7 @@ class VerdictWithMassWrites:
         incidents = [one for one in distinct if not is_folded(one)]
         excerpt = read_excerpt(every, disks, self._activity, distinct, hidden)
         excerpt.limits += doubts
-        excerpt.entries = list(map(hide, excerpt.entries))
-        browser = log_browser(excerpt, every, configs, found, incidents, self._paths)
+        browser = log_browser(excerpt, every, configs, found, incidents, self._paths, hide)
         axis = time_axis(found, every, record)
         steps = step_cards(record.steps, axis) if record and not record.failure else {}
         cards = CardBuilder(axis, found, configs, excerpt.fork_times, self._paths, group_headings(every))
@@ -185,6 +193,15 @@ class VerdictWithMassWrites:
             lists=steps | cards.other_card_sections(verdict.incidents),
             doubts=doubts,
         )
+
+
+def _redactor_for_peers(places: Iterable[Path]) -> TokenRedactor:
+    """Return the redactor for a page about the peers at `places`. For the disks of a failed test, it has the rules of
+    the page that the test has written."""
+    folders = list(dict.fromkeys(place.absolute().parent for place in places if is_dir(place)))
+    records = filter(None, map(read_record, folders))
+    # An application's keys are often hashes, which look like tokens. A page without them would be useless.
+    return TokenRedactor(folders, "", only_known=not any(one.failure and not one.is_virtual for one in records))
 
 
 def _search_caveats(activity: WriteActivity, directory: Path) -> Iterator[str]:
@@ -222,16 +239,3 @@ def _paths_for_suggested_commands(places: Sequence[Path]) -> list[Path]:
             if len(folders := {(place.parent, place.parent.parent)[depth] for place in places}) == 1:
                 return list(folders)
     return list(places)
-
-
-def verdict_page(
-    verdict: Verdict,
-    traces: Sequence[PeerTrace],
-    progress: ProgressCallback = no_progress,
-    *,
-    redact: bool = False,
-) -> Page:
-    """Build the HTML page for `verdict` and `traces`, through a `VerdictWithMassWrites`. `redact` replaces each value
-    by a salted hash."""
-    progress(0, 1)
-    return VerdictWithMassWrites(verdict, traces, progress).page(redact=redact)

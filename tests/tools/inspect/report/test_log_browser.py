@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterator
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
 from shardkv.config import ShardConfig
 from shardkv.raftlog.machine import encode_operations, plain
+from shardkv.tools.common.failed_test import FailedTest
+from shardkv.tools.inspect.cluster.scenario_record import RECORD_FILE, ScenarioRecord
 from shardkv.tools.inspect.report import log_excerpt
 from shardkv.tools.inspect.text.formatting import format_multiline
 from shardkv.wire import protocol as p
@@ -82,6 +85,23 @@ def test_a_redacted_page_has_keys_and_no_value(tmp_path: Path) -> None:
         for text in (file.read_text(), json.dumps(browser_data(file))):
             assert "stray" in text and ("secret" in text, "987654321" in text) == (not options, not options)
     assert run(tmp_path, "--redact-values")[0] == run("timeline", tmp_path, "--redact-values")[0] == 2
+
+
+@pytest.mark.parametrize("has_failed_test", [False, True])
+def test_a_page_hides_the_tokens_in_keys_and_values(tmp_path: Path, has_failed_test: bool) -> None:
+    token, digest = (sha256(word).hexdigest() for word in (b"token", b"an ordinary value"))
+    (tmp_path / "admin.token").write_text(token)
+    if has_failed_test:
+        failure = FailedTest("test_shop", "AssertionError", "", "pytest", "", "", {})
+        (tmp_path / RECORD_FILE).write_text(ScenarioRecord(NOON_MS, failure=failure).as_json())
+    puts = p.Put(f"of/{token}".encode(), bytes.fromhex(token)), p.Put(digest.encode(), token.encode())
+    peer = PeerBuilder(0, [INSTALL, command(3, 2, *puts)], 3).write(tmp_path)
+    for words in (tmp_path,), ("timeline", tmp_path), (peer, "--redact-values"):
+        run(*words, "--html", file := tmp_path / "page.html")
+        shown = file.read_text() + json.dumps(browser_data(file))
+        assert "of/(hidden)" in shown and token[:16] not in shown
+        assert (digest in shown) != has_failed_test  # which may have issued that as a token
+        file.unlink()
 
 
 def test_a_redacted_page_does_not_quote_an_undecodable_command(tmp_path: Path) -> None:

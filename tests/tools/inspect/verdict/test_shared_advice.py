@@ -16,7 +16,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.verdict_commands import _wrap_line
 from shardkv.tools.inspect.checks.findings import Finding, Verdict
 from shardkv.tools.inspect.checks.incident import Incident
-from shardkv.tools.inspect.report.verdict_page import verdict_page
+from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites
 from shardkv.tools.inspect.report.verdict_text import verdict_lines
 from shardkv.tools.inspect.verdict.run_checks import judge
 from shardkv.wire.protocol import Put
@@ -112,6 +112,9 @@ def test_peers_that_share_their_advice_keep_their_own_text_and_evidence() -> Non
         "  what to do:   Start server-1-3.",
     ]
     on_page = [
-        text for note in verdict_page(verdict, []).notes for label, text in note.details if label == "what to do"
+        text
+        for note in VerdictWithMassWrites(verdict, []).page().notes
+        for label, text in note.details
+        if label == "what to do"
     ]
     assert on_page == [advice, "Start server-1-3."]

@@ -13,8 +13,8 @@ from shardkv import txn
 from shardkv.client.session import ShardSession, Write
 from shardkv.raftlog.net.access import REDACTED_TOKEN, Role, Token
 from shardkv.tools.cluster.layout import Layout
+from shardkv.tools.inspect.report.redaction import TokenRedactor
 from shardkv.tools.inspect.text.call_values import MAX_KEPT_BYTES
-from shardkv.tools.pytest_plugin.redaction import TokenRedactor
 from shardkv.tools.testkit.harness import call_log
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
 from shardkv.tools.testkit.harness.call_arguments import bounded_copy, show_copy

@@ -1,4 +1,7 @@
-"""Hide the tokens of a test's clusters in what is shown about its failure."""
+"""The redaction of tokens in the HTML page, and in what else is shown about a failed test.
+
+shardkv itself puts no token into a log entry. One gets there when a program uses it in a key or a value.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from pathlib import Path
 from shardkv.places import PEER_NAME_PREFIX, SECRET_FILE, TOKEN_FILE, parse_peer_name
 from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_BYTES, TOKEN_PATTERN, token_id
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
+lazy from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
 
 SECRET_FRAGMENT_DIGITS = 8
 """The number of consecutive digits of a token that count as a leak and are redacted. pytest shortens a long value to a
@@ -25,26 +29,28 @@ _DIGITS_PATTERN = re.compile(
 
 
 class TokenRedactor:
-    """A redactor for the tokens of a test's clusters.
+    """A redactor for the tokens of the real clusters in `folders`, and for the one in `SHARDKV_TOKEN`.
 
-    The cluster's own tokens are in files. But real clusters (`folders`) may have *issued* further ones, of which only
-    the verifiers are stored. So with real clusters, all text that looks like a token is redacted, and so are fragments
-    of such text in the error's `message`. A binary value, written as `0x...`, is redacted only if it holds a secret.
+    A cluster's own tokens are in files. But it may have *issued* further ones, of which only the verifiers are stored.
+    So with real clusters, all text that looks like a token is redacted, and so are fragments of such text in a failed
+    test's `message`. A binary value, written as `0x...`, is redacted only if it holds a secret.
+
+    With `only_known`, issued tokens are not looked for, so nothing is redacted for merely looking like a token.
     """
 
-    def __init__(self, folders: Sequence[Path], message: str) -> None:
-        self._folders = folders
+    def __init__(self, folders: Sequence[Path], message: str, *, only_known: bool = False) -> None:
+        self._issuers = () if only_known else folders
         self._lacks_a_file = False
         texts = [os.environ.get("SHARDKV_TOKEN", "")]
         for file in (folder / name for folder in folders for name in (SECRET_FILE, TOKEN_FILE)):
             try:
                 texts.append(read_text(file, MAX_TOKEN_FILE_BYTES))
-            except OSError, ValueError:  # the test may have deleted it
+            except OSError, ValueError:  # a test may have deleted it, and a copy of the disks may lack it
                 self._lacks_a_file = True
         tokens = {token.lower() for token in TOKEN_PATTERN.findall(" ".join(texts))}
         verifiers = {sha256(bytes.fromhex(token)).hexdigest() for token in tokens if len(token) == 2 * TOKEN_BYTES}
         self._secrets = _Secrets(tokens | verifiers)
-        self._suspects = _Secrets(set(TOKEN_PATTERN.findall(message.lower())) if folders else set())
+        self._suspects = _Secrets(set(TOKEN_PATTERN.findall(message.lower())) if self._issuers else set())
 
     def hide(self, text: str) -> str:
         """Redact the secrets in `text`. Call this before you shorten it, and mark the cut with "...". Decimal numbers
@@ -60,7 +66,7 @@ class TokenRedactor:
             return prefix + REDACTED_TOKEN
         if prefix and (is_cut or len(digits) % 2 == 0):
             return prefix + self._checked_binary(digits, is_cut=is_cut)
-        if self._suspects.found_in(digits) or (self._folders and TOKEN_PATTERN.match(digits)):
+        if self._suspects.found_in(digits) or (self._issuers and TOKEN_PATTERN.match(digits)):
             return prefix + REDACTED_TOKEN
         # pytest and the readers of logs shorten values before we see them, and a part of a token has no verifier.
         is_part = is_cut or match.string.endswith("...", 0, match.start())
@@ -87,9 +93,7 @@ class TokenRedactor:
     def _issued_ids(self) -> set[str] | None:
         """The ids of all tokens that the clusters have issued, or None if not all their tokens can be recognized."""
         ids: set[str] = set()
-        for folder in self._folders:
-            from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
-
+        for folder in self._issuers:
             peers = (peer for peer in folder.glob(f"{PEER_NAME_PREFIX}0-*") if parse_peer_name(peer.name))
             answers = [row["names"] for row in ask_each_or_empty("tokens", peers).values() if row]
             if self._lacks_a_file or not answers:
