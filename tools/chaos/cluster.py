@@ -31,6 +31,7 @@ from shardkv.tools.inspect.cluster import reader_client
 from shardkv.tools.inspect.cluster.peer_traces import read_trace
 from shardkv.tools.inspect.verdict import run_checks
 from shardkv.tools.proxy import Proxy, behind_proxy
+from shardkv.tools.testkit.harness.watchdog import Watchdog
 
 PEER_START_LIMIT_S = 30.0
 MAX_LAG_ENTRIES = 500
@@ -202,6 +203,8 @@ async def open_cluster(
                 peer_calls.open_rpc_client(cluster.manifest.cluster, cluster.manifest.token)
             )
             _enable_failpoints_and_clocks(cluster)
+            watchdog = Watchdog(cluster.folder)
+            stack.callback(watchdog.dismiss)
             try:
                 await cluster.up(layout)
                 yield _new_system_under_test(make_system(cluster, rpc), proxy, rng)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from math import inf
 from pathlib import Path
 from random import Random
@@ -22,6 +22,7 @@ from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import Member, ServerProcess, System, call_user_function
 from shardkv.tools.cluster.processes import ProcessError, connection_owner_pid, free_ports, session_pids
 from shardkv.tools.proxy import Proxy, open_proxy
+from shardkv.tools.testkit.harness.watchdog import Watchdog
 
 FIRST_READY_LIMIT_S = 60.0
 """How long the members may take to become usable after their first start."""
@@ -42,9 +43,9 @@ async def open_servers(
     """Start all members, with their data in `folder`. They get the kinds of places in `disks` in turn. Raises
     `ProcessError` if they cannot be used. At the end of the block they are killed, and all places become normal
     directories."""
-    async with open_proxy({}, Random(rng.getrandbits(32))) as proxy:
+    async with open_proxy({}, Random(rng.getrandbits(32))) as proxy, AsyncExitStack() as stack:
         await proxy.join(CLIENT_HOST)
-        system.members = await _create_members(folder, system, proxy)
+        system.members = await _create_members(folder, system, proxy, stack)
         places = {member.name: disks[at % len(disks)](member.folder) for at, member in enumerate(system.members)}
         arena = Arena(system, folder, proxy, rng, places)
         try:
@@ -61,7 +62,8 @@ async def open_servers(
                     await place.unmount()
 
 
-async def _create_members(folder: Path, system: System, proxy: Proxy) -> list[Member]:
+async def _create_members(folder: Path, system: System, proxy: Proxy, stack: AsyncExitStack) -> list[Member]:
+    """Create the members, each with its ports and a watchdog. The end of `stack` dismisses the watchdogs."""
     ports = iter(free_ports(system.size * system.ports_each))
     found: list[Member] = []
 
@@ -72,7 +74,9 @@ async def _create_members(folder: Path, system: System, proxy: Proxy) -> list[Me
         name = f"member-{number}"
         own = [next(ports) for _ in range(system.ports_each)]
         proxied = [await proxy.open_port(name, port, caller) for port in own]
-        process = ServerProcess(folder / "logs" / f"{name}.log")
+        watchdog = Watchdog()
+        stack.callback(watchdog.dismiss)
+        process = ServerProcess(folder / "logs" / f"{name}.log", watchdog)
         found.append(Member(name, folder / name, process, own, proxied if system.network_faults else own))
     return found
 

@@ -22,6 +22,7 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.tools.cluster.processes import POLL_S, ProcessError, is_listening, last_line
+from shardkv.tools.testkit.harness.watchdog import Watchdog
 from shardkv.tools.testkit.history.search import Model
 
 LISTEN_TIMEOUT_S = 30.0
@@ -57,10 +58,12 @@ class Process(Protocol):
 
 
 class ServerProcess:
-    """A process that was started by a command, with all its children. What it writes goes to a log file."""
+    """A process that was started by a command, with all its children. What it writes goes to a log file. With a
+    `watchdog`, its process group ends if this process is killed."""
 
-    def __init__(self, log_file: Path) -> None:
+    def __init__(self, log_file: Path, watchdog: Watchdog | None = None) -> None:
         self.log_file = log_file
+        self._watchdog = watchdog
         self._child: subprocess.Popen[bytes] | None = None
         self._log_start = 0
 
@@ -72,6 +75,8 @@ class ServerProcess:
             self._child = subprocess.Popen(
                 list(map(str, command)), stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
+        if self._watchdog is not None:
+            self._watchdog.watch_process_group(self._child.pid)
 
     def is_running(self) -> bool:
         """See `Process`."""
