@@ -222,10 +222,18 @@ def _event_times(events: Sequence[Event]) -> Iterator[float]:
     if not all(type(time) in (int, float) and abs(time) < 1e30 for time in times):
         yield from map(float, range(1, len(events) + 1))
     elif all(one <= other for one, other in pairwise(times)):
-        # Equal times would count as concurrent, so each is made a little later than the one before.
-        last = -FOREVER
-        for time in times:
-            yield (last := max(time / 1e9, math.nextafter(last, FOREVER)))
+        # Equal times would count as concurrent, so the order of the file breaks their ties.
+        yield from _increasing_seconds(times)
     else:
         # The file is not sorted by time, so its order cannot break ties.
-        yield from (time / 1e9 for time in times)
+        distinct = sorted(set(times))
+        seconds = dict(zip(distinct, _increasing_seconds(distinct), strict=True))
+        yield from (seconds[time] for time in times)
+
+
+def _increasing_seconds(sorted_times_ns: Iterable[float]) -> Iterator[float]:
+    """Yield each time in seconds, and at least a little later than the one before. A float alone would round Unix times
+    that are close together to the same number."""
+    last = -FOREVER
+    for time_ns in sorted_times_ns:
+        yield (last := max(time_ns / 1e9, math.nextafter(last, FOREVER)))

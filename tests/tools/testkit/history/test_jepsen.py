@@ -94,3 +94,13 @@ def test_edn() -> None:
 def test_what_is_no_history(text: str, why: str) -> None:
     with pytest.raises(BadHistory, match=why.replace("(", r"\(").replace(")", r"\)")):
         read_jepsen(text, RegisterModel())
+
+
+@pytest.mark.parametrize(("gap", "verdict"), [(0, "ok"), (1, "illegal")])
+def test_unix_times_in_a_file_that_is_sorted_by_process_are_compared_exactly(gap: int, verdict: str) -> None:
+    now = 1_800_000_000 * 10**9
+    text = f"""{{:type :invoke :f :read :process 0 :time {now + 10 + gap}}}
+               {{:type :ok :f :read :value nil :process 0 :time {now + 20}}}
+               {{:type :invoke :f :write :value 1 :process 1 :time {now}}}
+               {{:type :ok :f :write :value 1 :process 1 :time {now + 10}}}"""
+    assert judge(read_jepsen(text, RegisterModel()), RegisterModel()).verdict == verdict
