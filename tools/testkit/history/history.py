@@ -401,10 +401,12 @@ def _parse_time(row: dict[str, Any], name: str) -> float:
     found = row.get(name)
     if isinstance(found, bool) or not isinstance(found, int | float):
         raise BadHistory(f"{name} is a number of seconds, not {found!r:.40}")
-    # Python's JSON decoder accepts NaN, Infinity and integers that no float can hold. This form of the test catches all.
+    # This form of the test catches NaN, Infinity and integers that no float can hold, which the JSON decoder accepts.
     if not abs(found) <= sys.float_info.max:
         raise BadHistory(f"{name} is {found!r:.40}")
     # A float would round a Unix time in nanoseconds, and so make an operation concurrent with the next one.
+    # A time with a decimal point is rounded already. The decoder's `parse_float=Decimal` would keep it, but would also
+    # change the values, so that a recorded 0.1 would no longer equal a model's 0.1.
     return float(found) if float(found) == found else found
 
 
