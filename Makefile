@@ -200,7 +200,7 @@ coverage: setup pure ## Print which branches of raftlog, ctrler and shardkv/mach
 mistakes: setup pure ## Try random mistakes in those folders, after `make coverage`; ARGS="--since main" for a change
 	$(PY) -m tests.mistakes $(ARGS)
 
-mutants: setup ## Plant every known bug in turn, and renew the table of which seeds find it (half an hour)
+mutants: setup ## Plant every known bug in turn, and renew the table of which seeds find it
 	$(PY) -m tests.mutants --table
 
 explore: setup pure ## Search larger bounds of the Raft core than CI does, one after another; ARGS="--memory-mb 8000"
