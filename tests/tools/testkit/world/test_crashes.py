@@ -372,7 +372,7 @@ def sqlite_with(pragmas):
     "program",
     [
         lambda: sqlite_with("PRAGMA synchronous = OFF"),
-        lambda: sqlite_with("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL"),
+        lambda: sqlite_with("PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF"),
         lambda: lmdb.open("db", sync=False).close(),
     ],
 )

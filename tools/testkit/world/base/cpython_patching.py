@@ -26,6 +26,9 @@ from shardkv.tools.testkit.world.base.current import NotSimulated
 METH_VARARGS_AND_KEYWORDS = 0x1 | 0x2
 """CPython's flags `METH_VARARGS | METH_KEYWORDS`, for a C function that takes a tuple of arguments and a dict of
 keywords."""
+PY_TPFLAGS_IMMUTABLETYPE = 1 << 8
+WORDS_BEFORE_TP_FLAGS = 19
+"""The number of fields of a `PyTypeObject` between its object header and `tp_flags`."""
 PYBUF_FULL_RO = 0x11C
 """CPython's flag `PyBUF_FULL_RO`, which requests a read-only view of any kind of buffer."""
 
@@ -138,6 +141,32 @@ def temporary_metaclass(cls: type, metaclass: type) -> Iterator[None]:
         yield
     finally:
         field.value = before
+
+
+@contextmanager
+def temporary_init(cls: type, init: Callable[..., None]) -> Iterator[None]:
+    """Give the C class `cls`, and the subclasses that inherit it, the `__init__` method `init` during the block."""
+    real = vars(cls)["__init__"]
+    _set_special_method(cls, "__init__", init)
+    try:
+        yield
+    finally:
+        _set_special_method(cls, "__init__", real)
+
+
+def _set_special_method(cls: type, name: str, value: Any) -> None:
+    """Set a special method of a C class. Only `setattr` updates the C slot, so the class is mutable for that moment."""
+    flags = ctypes.c_ulong.from_address(
+        id(cls) + object.__basicsize__ + WORDS_BEFORE_TP_FLAGS * ctypes.sizeof(c_void_p)
+    )
+    if flags.value != cls.__flags__:
+        raise NotSimulated(f"this Python does not let a simulated world replace {cls.__name__}.{name}: use CPython")
+    immutable = flags.value & PY_TPFLAGS_IMMUTABLETYPE
+    flags.value &= ~immutable
+    try:
+        setattr(cls, name, value)
+    finally:
+        flags.value |= immutable
 
 
 def buffer_address(buffer: Any) -> int:

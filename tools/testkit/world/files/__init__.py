@@ -8,6 +8,8 @@ locations        which host's folder a path is in
 crash_points     where a crash strikes
 databases        the files of SQLite and LMDB
 database_points  crashes between their transactions
+unsynced_commits which commits of SQLite a real crash could lose
+raw_opens        files that are opened by calling `io.FileIO` or `sqlite3.Connection`
 handles          what is closed when a program ends; `untracked_handles` and `log_handlers` find more of it
 wrong_folder     checks that look in the wrong place
 cache_detection  checks that a cache answers

@@ -16,13 +16,14 @@ from shardkv.tools.testkit.world.base.cpython_patching import set_builtin_class_
 from shardkv.tools.testkit.world.base.current import active, refuse, unpatched
 from shardkv.tools.testkit.world.base.fidelity_warnings import FidelityWarning
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
-from shardkv.tools.testkit.world.files.databases import lmdb, pragma, real_cursor_execute, sqlite3
+from shardkv.tools.testkit.world.files.databases import changing_settings, lmdb, pragma, real_cursor_execute, sqlite3
 from shardkv.tools.testkit.world.files.host_files import HostFiles, current_host_files_or_none
 from shardkv.tools.testkit.world.files.locations import locate_file
 
 SQL_COMMIT_PATTERN = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
 SQL_WRITE_PATTERN = re.compile(r"\b(INSERT|UPDATE|DELETE|CREATE|DROP|ALTER|REPLACE\s+INTO)\b", re.IGNORECASE)
 SQL_LITERAL_OR_COMMENT_PATTERN = re.compile(r"""(['"`]).*?\1|\[.*?\]|--[^\n]*|/\*.*?\*/|[:@$]\w+""", re.DOTALL)
+SQL_SYNC_PRAGMA_PATTERN = re.compile(r"\bPRAGMA\b[^;]*\b(synchronous|journal_mode|wal_checkpoint)\b", re.IGNORECASE)
 SQLITE_TEMP_DATABASE_INDEX = 1
 """SQLite's index of the database that holds temporary tables."""
 SQLITE_EXECUTE_METHODS = ("execute", "executemany", "executescript")
@@ -205,9 +206,38 @@ def _lmdb_begin(
     return _real_lmdb_begin(environment, db, parent, write, *args, **more)
 
 
+def _watch_settings(real: Method, name: str) -> Method:
+    """Wrap SQLite's method `execute` or `executescript`, so that the world learns under which settings it commits."""
+
+    @wraps(real)
+    def method(*args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        sql = args[1] if args[1:] and not options else None
+        is_about_syncs = isinstance(sql, str) and "\0" not in sql and SQL_SYNC_PRAGMA_PATTERN.search(sql)
+        if not is_about_syncs or current_host_files_or_none() is None:
+            return real(*args, **options)
+        if not isinstance(cursor := args[0], sqlite3.Cursor):
+            return getattr(sqlite3.Connection.cursor(args[0]), name)(*args[1:])
+        if name == "execute":
+            with changing_settings(cursor.connection):
+                return real(*args)
+        real(cursor, "", *args[2:])  # it commits an open transaction
+        for statement in _split_statements(args[1]):
+            with changing_settings(cursor.connection) if SQL_SYNC_PRAGMA_PATTERN.search(statement) else nullcontext():
+                if cursor.connection.in_transaction:
+                    _run_in_transaction(cursor.connection, statement)
+                else:
+                    real(cursor, statement)
+        return cursor
+
+    return method
+
+
 def _wrap_method(database: str, cls: type, name: str) -> Method:
     """Return the replacement for a method of a database: it adds crash points, and in a thread the time of a sync."""
     real = vars(cls)[name]
+    if name in ("execute", "executescript"):
+        real = _watch_settings(real, name)
     # Leaving a `with` block commits.
     call = "commit" if name == "__exit__" else name
     in_parts: dict[str, Method] = {"executemany": _execute_by_row, "executescript": _execute_by_statement}

@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -200,6 +200,11 @@ class HostFolder:
     def has_databases(self) -> bool:
         """Whether an SQLite or LMDB database has been opened in this folder."""
         return bool(self._databases)
+
+    @property
+    def database_paths(self) -> Collection[str]:
+        """The paths of the files that databases have or may create."""
+        return self._databases
 
     def database_hashes(self) -> dict[str, int]:
         """Return a hash of each database file that has contents. Lock files are left out, since a reader changes

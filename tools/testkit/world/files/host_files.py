@@ -16,6 +16,7 @@ from shardkv.tools.testkit.world.files.cache_detection import ReadLog
 from shardkv.tools.testkit.world.files.crash_points import CrashPoints
 from shardkv.tools.testkit.world.files.folder import HostFolder
 from shardkv.tools.testkit.world.files.handles import OpenHandles
+from shardkv.tools.testkit.world.files.unsynced_commits import UnsyncedCommits
 
 
 class ChangedPaths:
@@ -105,6 +106,7 @@ class HostFiles:
         self.disk: HostFolder | None = None
         """The host's folder and disk model. It is None only for the test's own host, which uses the real files."""
         self.handles = OpenHandles()
+        self.unsynced_commits = UnsyncedCommits()
         self.crash_points = CrashPoints(self)
 
     def check_survivors(self) -> None:

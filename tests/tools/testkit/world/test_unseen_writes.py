@@ -1,0 +1,204 @@
+"""Writes that the disk model does not see: commits that SQLite does not sync, and files that are opened by a class."""
+
+from __future__ import annotations
+
+import io
+import os
+import sqlite3
+from contextlib import closing, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+
+from shardkv.testing import NotSimulated
+from tests.support.hosts import run_world
+
+STATEMENTS = {
+    "off": "PRAGMA synchronous = OFF",
+    "normal": "PRAGMA synchronous = NORMAL",
+    "full": "PRAGMA synchronous = FULL",
+    "wal": "PRAGMA journal_mode = WAL",
+    "checkpoint": "PRAGMA wal_checkpoint",
+    "truncate": "PRAGMA wal_checkpoint(TRUNCATE)",
+    "insert": "INSERT INTO t VALUES (1)",
+    "nothing": "UPDATE t SET a = 1",
+    "index": "CREATE INDEX i ON t (a)",
+    "begin": "BEGIN",
+    "commit": "COMMIT",
+}
+# strace shows which files SQLite syncs in these steps.
+AT_RISK = [
+    "off insert full",
+    "off begin insert commit full reopen",
+    "off insert full nothing",
+    "off insert reopen off index",
+    "insert off index full",
+    "off insert fsync insert",
+    "off insert full reopen rename",
+    "off insert full insert off insert full",
+    "wal off insert full",
+    "wal normal insert full",
+    "wal normal insert checkpoint insert",
+    "wal off insert checkpoint full insert",
+    "wal off insert reopen insert",
+    "wal off insert full fsync",
+]
+DURABLE = [
+    "off full insert",
+    "insert off",
+    "off insert full insert",
+    "off insert full insert off",
+    "off insert normal index",
+    "off insert reopen insert",
+    "off insert full fsync",
+    "off insert fsync",
+    "off insert sync",
+    "off insert reopen fsync rename",
+    "wal off insert sync",
+    "off insert full insert reopen rename",
+    "off insert full wal",
+    "wal off insert full insert",
+    "wal off insert normal checkpoint",
+    "wal off insert full reopen",
+    "wal normal insert checkpoint full",
+    "wal normal insert truncate",
+    "wal normal insert reopen",
+    "wal off insert checkpoint full insert checkpoint",
+]
+
+
+def crash_and_start(program, *args) -> None:
+    async def main(world):
+        host = world.host("a", program, *args)
+        await trio.sleep(1)
+        host.crash()
+        host.start()
+        host.kill()  # before its program runs again
+
+    run_world(main)
+
+
+@pytest.mark.parametrize("as_script", [False, True])
+@pytest.mark.parametrize("steps", AT_RISK + DURABLE)
+def test_commits_of_sqlite_count_as_unsynced_until_their_file_is_synced(steps, as_script) -> None:
+    async def program():
+        db, script = sqlite3.connect("db", autocommit=True), ["CREATE TABLE IF NOT EXISTS t (a)"]
+        for step in (*steps.split(), "end"):
+            if step in STATEMENTS:
+                script.append(STATEMENTS[step])
+                continue
+            if as_script:
+                db.executescript(";".join(script))
+            else:
+                for statement in script:
+                    db.execute(statement).fetchall()
+            script.clear()
+            if step == "reopen":
+                db.close()
+                db = sqlite3.connect("db", autocommit=True)
+            elif step == "fsync":
+                with Path("db").open("rb") as file:
+                    os.fsync(file)
+            elif step == "sync":
+                os.sync()
+            elif step == "rename":
+                Path("db").rename("new")
+        await trio.sleep_forever()
+
+    with pytest.raises(NotSimulated, match="database db with synchronous") if steps in AT_RISK else nullcontext():
+        crash_and_start(program)
+
+
+def test_a_connection_from_a_function_is_examined_too() -> None:
+    class Own(sqlite3.Connection):
+        pass
+
+    async def program():
+        db = sqlite3.connect("db", factory=partial(Own))
+        db.executescript("PRAGMA synchronous = OFF; CREATE TABLE t (a); INSERT INTO t VALUES (1)")
+        await trio.sleep_forever()
+
+    with pytest.raises(NotSimulated, match="synchronous = OFF"):
+        crash_and_start(program)
+
+
+def write_raw(path):
+    with io.FileIO(path, "w") as file:
+        file.write(b"1")
+
+
+def commit_raw(path):
+    with closing(sqlite3.Connection(path)) as db:
+        db.execute("CREATE TABLE IF NOT EXISTS t (a)")
+
+
+@pytest.mark.parametrize("write", [write_raw, commit_raw])
+def test_a_write_elsewhere_through_a_class_is_reported_unless_it_fails(write, tmp_path) -> None:
+    async def program(path):
+        with suppress(OSError, sqlite3.Error):
+            write(path)
+
+    crash_and_start(program, tmp_path / "missing" / "data")
+    with pytest.raises(NotSimulated, match="data, outside of its folder"):
+        crash_and_start(program, tmp_path / "data")
+
+
+def test_what_a_class_opens_without_writing_data_is_not_reported(tmp_path) -> None:
+    async def program():
+        io.FileIO(tmp_path / "db").close()
+        write_raw(os.devnull)
+        commit_raw(":memory:")
+        sqlite3.Connection(f"file:{tmp_path}/db?mode=ro", uri=True).close()
+
+    commit_raw(tmp_path / "db")
+    crash_and_start(program)
+
+
+@pytest.mark.parametrize("write", [write_raw, commit_raw])
+def test_a_dead_program_opens_no_file_through_a_class(write) -> None:
+    async def program():
+        try:
+            await trio.sleep_forever()
+        finally:
+            write("data")
+
+    async def main(world):
+        host = world.host("a", program)
+        await trio.sleep(1)
+        host.kill()
+        await trio.sleep(1)
+        return list(host.folder.iterdir())
+
+    assert run_world(main) == []
+
+
+def test_the_classes_are_as_before_after_a_world() -> None:
+    def look():
+        return [(vars(cls)["__init__"], cls.__flags__) for cls in (io.FileIO, sqlite3.Connection)]
+
+    before = look()
+    crash_and_start(trio.sleep_forever)
+    assert look() == before
+
+
+def test_a_kill_closes_a_directly_constructed_connection_but_not_that_of_the_test() -> None:
+    async def program():
+        commit_raw("db")
+        db = sqlite3.Connection("db")
+        db.execute("INSERT INTO t VALUES (1)")
+        try:
+            await trio.sleep_forever()
+        finally:
+            db.commit()
+
+    async def main(world):
+        host = world.host("a", program)
+        await trio.sleep(1)
+        with closing(sqlite3.Connection(host.folder / "db")) as db:
+            host.kill()
+            await trio.sleep(1)
+            return db.execute("SELECT * FROM t").fetchall()
+
+    assert run_world(main) == []
