@@ -94,7 +94,7 @@ class Network(Links):
         """Reset the open TCP connections to and from a host, or only those with `other`. Returns how many there were.
 
         Both sides get an error, usually `ConnectionResetError`, and the data on its way is lost. A host's connections
-        to itself are spared.
+        to itself are spared. An attempt to connect that is under way is refused.
         """
         return self._break_all("reset", name, other)
 
@@ -102,7 +102,8 @@ class Network(Links):
         """Drop all further packets of the open TCP connections to and from a host, or only of those with `other`.
         Returns how many there were. New connections work.
 
-        With `full_buffers`, neither side has room to write any more.
+        With `full_buffers`, neither side has room to write any more. In the end, TCP then times out even for a side
+        that only reads.
         """
         return self._break_all("clogged-links" if full_buffers else "silent-links", name, other)
 

@@ -1,6 +1,7 @@
 """The virtual time that a host spends in fsyncs and threads.
 
-A sync takes effect at once, but the host's tasks do not run again until its duration has passed.
+A sync takes effect at once, but the host's tasks do not run again until its duration has passed. So
+`trio.current_time()` shows that time only from the next `await` on.
 
 That alone would hide the bug of replying before the sync, because the sync would always be done by the time the reply
 arrives. So a host that syncs right after a send is often stalled between the two. Any real process can be stalled like

@@ -4,7 +4,8 @@ A *stand-in* is a function that replaces a real one. It checks its caller: progr
 simulated behaviour, and all other code (another thread, or code that has kept a reference after the world has ended)
 gets the real one. While a world runs, the stand-ins replace the real functions in all loaded modules but the
 simulator's own, including where a module has imported one by name (`from os import read`). Clocks (`time_calls`), name
-resolution and `os.urandom` are changed in place instead, and no class is replaced.
+resolution and `os.urandom` are changed in place instead, and no class is replaced. A change in place alters the
+function's hash, so a dictionary from before the world that has the function as a key does not find it.
 """
 
 from __future__ import annotations

@@ -85,7 +85,8 @@ class SimResolver(trio.abc.HostnameResolver):
         yield from host.addresses if host else _raise_unknown_host(name, list(self.net._ports))
 
     def reverse_lookup(self, address: Any, flags: int = 0) -> tuple[str, str]:
-        """Return the host name and the port of `address` at once, as `socket.getnameinfo` does."""
+        """Return the host name and the port of `address` at once, as `socket.getnameinfo` does. The port is always a
+        number, never the name of a service."""
         ip = self.resolve(address[0], 0, flags=socket.AI_NUMERICHOST)[0][4][0]
         host = self.net._addresses.get(ip)
         name = None if host is None else host.name

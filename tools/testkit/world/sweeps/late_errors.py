@@ -1,7 +1,8 @@
 """Exceptions of hosts that react to a sweep's fault after the test has returned.
 
 By then the test may have closed a file or a channel that they use. So only a network error or a failed
-`assert` fails the run.
+`assert` fails the run. No class tells the other exceptions apart: a closed file raises `ValueError`, as does a parser
+that meets half a message.
 """
 
 from __future__ import annotations
