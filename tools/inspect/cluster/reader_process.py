@@ -21,8 +21,12 @@ from shardkv.store.held_files import WriterLockFileStatus, writer_lock_file_stat
 from shardkv.store.presence import exists
 from shardkv.store.process_local import ProcessLocal
 from shardkv.systems import widen_pipe
-from shardkv.tools.cluster.fork_server import StartRequest, child_environment, get_or_start_fork_server
-from shardkv.tools.inspect.cluster.folder_guard import guard_folder, remove_folder
+from shardkv.tools.cluster.fork_server import (
+    StartRequest,
+    child_environment,
+    get_or_start_fork_server,
+    remove_temporary_folder,
+)
 from shardkv.tools.inspect.text.formatting import Row
 
 DATABASE_FOLDERS = ("log", "state")
@@ -64,17 +68,17 @@ class ReaderProcess:
         start = StartRequest([f"shardkv.tools.inspect.{module}"], words, tied=tied)
         self._starts = [_fingerprint_of_last_peer_start(place) for place in places]
         with ExitStack() as ours, ExitStack() as theirs:
-            server, folder, guard = get_or_start_fork_server(), "", None
+            folder = ""
             with suppress(OSError):  # most questions need no temporary files
                 folder = mkdtemp(prefix="shardkv-inspect-")
                 _folders().add(Path(folder))
                 ours.callback(_remove_folder, Path(folder))  # the process may die and leave them
-                guard = theirs.enter_context(guard_folder(server, Path(folder)))  # this process may die too
+                start = start._replace(temporary_folder=folder)  # and so may this one
             self.answer_pipe, stdout = _open_pipe(ours, theirs)
             self._stderr_pipe, stderr = _open_pipe(ours, theirs)
             environment = {**child_environment(), "TMPDIR": folder}
             self._exit_pipe = ours.enter_context(
-                server.start(start, stdout, stderr, keep=guard, environment=environment)
+                get_or_start_fork_server().start(start, stdout, stderr, environment=environment)
             )
             self._resources = ours.pop_all()
 
@@ -168,5 +172,5 @@ def remove_reader_folders() -> None:
 
 
 def _remove_folder(folder: Path) -> None:
-    remove_folder(folder)
+    remove_temporary_folder(folder)
     _folders().discard(folder)
