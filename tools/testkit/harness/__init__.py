@@ -28,7 +28,6 @@ What these use:
     shard_mover         moves shards during a workload, and checks the controllers' history
     snapshots           makes a group write a snapshot now
     stored_config       reads the configuration from one controller's disk
-    await_checks        gives a test of `shardkv_both` clients that notice a missing `await`
     watchdog            ends real peers, even if the test's process is killed
 
 The report of a test:

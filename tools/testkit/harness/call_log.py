@@ -178,7 +178,8 @@ class CallLog:
 
 def records_calls[F: Callable[..., Any]](make_client: F) -> F:
     """Decorate a cluster's method that returns a client, or a context manager for one. The client's calls go into the
-    cluster's `CallLog`, unless our own code has asked for it, as a workload or a churn does."""
+    cluster's `CallLog`, and are watched for a missing `await`, unless our own code has asked for the client, as a
+    workload or a churn does."""
 
     @wraps(make_client)
     def make(cluster: Any, *arguments: Any, **options: Any) -> Any:
@@ -187,7 +188,7 @@ def records_calls[F: Callable[..., Any]](make_client: F) -> F:
         if str(sys._getframe(1).f_globals.get("__name__")).startswith(_OWN_PACKAGE_PREFIX):
             return made
         if isinstance(made, ControllerClient):
-            cluster._faults.calls.watch(made)
+            cluster._faults.calls.watch(cluster._faults.awaits.watch(made))
             return made
         return _AsyncOnlyContext(_watched(made, cluster._faults), "connect")
 
@@ -199,7 +200,7 @@ async def _watched(connection: Any, faults: Any) -> AsyncIterator[Client]:
     __tracebackhide__ = True
     async with connection as client:
         if issubclass(type(client), Client):  # a test can replace `shardkv.connect`
-            faults.calls.watch(client)
+            faults.calls.watch(faults.awaits.watch(client))
         try:
             yield client
         finally:

@@ -22,7 +22,6 @@ from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.cluster.peer_failures import failed_request_lines
 from shardkv.tools.common.cleanup_steps import mark_step_count_on_active_error
 from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
-from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
 from shardkv.tools.testkit.harness.cluster import Cluster
 from shardkv.tools.testkit.harness.crash_points import format_down_peers
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
@@ -40,10 +39,6 @@ SECOND_CLUSTER_MESSAGE = (
     "shardkv_both starts one cluster for each test, and this test has had its cluster. If an `autouse` fixture starts "
     "one, override it for this test: put the test into a class that defines an empty fixture of the same name."
 )
-
-
-class _RealProcessFixtureCluster(AwaitCheckedCluster, ProcessCluster):
-    """The cluster of `shardkv_both` for the run on real processes."""
 
 
 class ClusterFactory:
@@ -111,7 +106,7 @@ class ClusterFactory:
     @asynccontextmanager
     async def _run_real_cluster(self, layout: Layout) -> AsyncIterator[Cluster]:
         __tracebackhide__ = True
-        cluster = self._cluster = _RealProcessFixtureCluster(self._folder, cuts=True)
+        cluster = self._cluster = ProcessCluster(self._folder, cuts=True)
         cluster.layout, cluster._faults, cluster._seed = layout, self._faults, self._seed
         async with cluster:
             await cluster.settle()

@@ -17,7 +17,8 @@ from shardkv.places import parse_peer_name
 from shardkv.store.errors import StoreError
 from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.cluster.layout import Layout
-from shardkv.tools.testkit.harness.await_checks import AwaitCheckedCluster
+from shardkv.tools.testkit.harness.call_log import records_calls
+from shardkv.tools.testkit.harness.cluster import Cluster
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_KILLED, DOWN_REASON_POWER_CUT, DOWN_REASON_STOPPED
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.peer_exits import PeerExit
@@ -28,8 +29,12 @@ from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
 from shardkv.tools.testkit.world import World
 
 
-class SimulatedFixtureCluster(AwaitCheckedCluster, SimCluster):  # type: ignore[misc]  # the two bases differ in `client`
+class SimulatedFixtureCluster(SimCluster):
     """The cluster of `shardkv_both` in its simulated run, on hosts of `world`. Copies of its disks go into `folder`."""
+
+    # `SimCluster.client` takes other arguments than the client of real peers, and sets no deadline.
+    client = Cluster.client  # type: ignore[assignment]
+    controller_client = records_calls(SimCluster.controller_client)
 
     def __init__(self, world: World, layout: Layout, faults: FaultLog, folder: Path) -> None:
         inner = sim_world_of(world)

@@ -212,6 +212,7 @@ class SimWorld:
     def _check_faults(self) -> None:
         """Raise `AssertionError`, at the end of a test, for its misused faults and those that had no effect."""
         __tracebackhide__ = True
+        self._faults.awaits.report_kept_calls()
         self._faults.check([*self.net._without_effect(), *filter(None, [why_no_fault_was_tested(self._fault_periods)])])
 
     def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:

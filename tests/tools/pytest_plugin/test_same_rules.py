@@ -1,0 +1,89 @@
+"""The mistakes and exits that fail a test do so with every fixture, and their ordinary neighbours do not."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+import trio
+
+from shardkv.testing import start_cluster
+from tests.support.inner_pytest import run_test_file
+
+ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
+THREE = ONE | {"replicas": 3}
+PEER = "server-1-0"
+
+pytestmark = pytest.mark.medium
+
+
+@pytest.fixture(params=["shardkv_sim", "world"])
+def run(request, shardkv_sim, world):
+    """A function that runs `body(world)` in each kind of simulation."""
+    return shardkv_sim if request.param == "shardkv_sim" else lambda body: world.run(body, world)
+
+
+@pytest.mark.parametrize("outlives_the_test", [False, True])
+def test_stored_calls_that_are_never_awaited_fail_a_simulation(run, outlives_the_test):
+    kept = []
+
+    async def body(world):
+        cluster = await start_cluster(world, **ONE)
+        kv = cluster.client()
+        calls = [kv.put("key", b""), kv.get("key"), cluster.controller_client().query(), cluster.kill(PEER)]
+        kept.extend(calls if outlives_the_test else [])
+
+    with pytest.raises(AssertionError) as failure:
+        run(body)
+    assert sorted(str(failure.value).splitlines()) == [
+        f"{name}() had no effect: it needs `await`" for name in ("get", "kill", "put", "query")
+    ]
+
+
+def test_calls_that_are_awaited_later_or_in_a_task_are_no_mistake(run):
+    async def body(world):
+        kv = (await start_cluster(world, **ONE)).client()
+        stored = kv.put("key", b"")
+        await trio.sleep(1)
+        await stored
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kv.put, "key", b"")
+            nursery.cancel_scope.cancel()
+
+    run(body)
+
+
+async def test_calls_in_tasks_of_asyncio_are_no_mistake_even_if_their_host_crashes(world):
+    cluster = await start_cluster(world, **ONE)
+
+    async def main():
+        kv = cluster.client()
+        await asyncio.gather(kv.put("one", b""), kv.put("two", b""))
+        asyncio.create_task(kv.get("one")).cancel()
+        never_begun = asyncio.create_task(kv.get("two"))
+        host.crash()
+        await never_begun
+
+    host = world.host("app", main, backend="asyncio")
+    await trio.sleep(5)
+    assert (await cluster.client().get("two")).version
+
+
+STORED = f"""
+KEPT = []
+
+async def test_dropped(shardkv_cluster):
+    async with shardkv_cluster(**{ONE}) as cluster, cluster.client() as kv:
+        version = kv.put("key", b"")
+
+def test_kept(shardkv_cluster):
+    with shardkv_cluster(**{ONE}) as cluster:
+        KEPT.append(cluster.controller_client().query())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_stored_calls_that_are_never_awaited_fail_a_test_of_processes(tmp_path):
+    said = run_test_file(tmp_path, STORED, "-o", "trio_mode=true", "-W", "ignore", others=True)
+    assert "put() had no effect" in said and "query() had no effect" in said, said
