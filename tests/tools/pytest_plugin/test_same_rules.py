@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
+from unittest import mock
 
 import pytest
 import trio
 
-from shardkv.testing import start_cluster
+from shardkv.store.engine import StoreError
+from shardkv.testing import DiskConditions, inject_faults, settle, start_cluster
 from tests.support.inner_pytest import run_test_file
 
 ONE = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
@@ -87,3 +90,46 @@ def test_kept(shardkv_cluster):
 def test_stored_calls_that_are_never_awaited_fail_a_test_of_processes(tmp_path):
     said = run_test_file(tmp_path, STORED, "-o", "trio_mode=true", "-W", "ignore", others=True)
     assert "put() had no effect" in said and "query() had no effect" in said, said
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_an_error_of_the_disk_that_nobody_has_caused_fails_a_simulation(run, is_declared):
+    async def body(world):
+        cluster = await start_cluster(world, **THREE)
+        if is_declared:
+            cluster.expect_fault(PEER)
+        cluster.group(1).peers[0].log.submit(mock.Mock(side_effect=StoreError("log/ is damaged")), print)
+        await trio.sleep(1)
+        assert cluster._state(PEER) == "down"
+
+    with nullcontext() if is_declared else pytest.raises(AssertionError, match=f"{PEER} went down .* is damaged"):
+        run(body)
+
+
+def test_injected_errors_of_the_disk_fail_no_simulation(run):
+    async def body(world):
+        cluster = await start_cluster(world, **THREE)
+        kv = cluster.client()
+
+        async def write():
+            while True:
+                await kv.put("key", b"")
+                await trio.sleep(0.1)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            await inject_faults(cluster.group(1), 5, kinds=["disk-error"])
+            nursery.cancel_scope.cancel()
+        assert cluster.group(1)._died
+
+    run(body)
+
+
+def test_a_disk_that_fails_by_its_conditions_fails_no_simulation(shardkv_sim):
+    async def body(world):
+        cluster = await start_cluster(world, **THREE | {"ctrl_peers": 3})
+        while not cluster.group(1)._died:
+            await settle(cluster)
+            await cluster.client().put("key", b"")
+
+    shardkv_sim(body, disk=DiskConditions(error=0.005))

@@ -42,6 +42,8 @@ class DiskConditions:
 
 
 _WriteJob = tuple[Callable[[WriteTxn], Any], Callable[[Any], Any], float, DurableStepFailpoints]
+INJECTED_ERROR_TEXT = "the simulated disk failed"
+"""The error of a commit that fails because of `DiskConditions.error`, which every injected error of a disk sets."""
 COMMITS_RESERVED_ON_FULL_DISK = 8
 """How many commits of a simulated reserve are held back for votes and for work already in progress."""
 
@@ -206,7 +208,7 @@ class SimWriter:
         job, _, _, step = item
         try:
             if self.conditions.error and self._rng.random() < self.conditions.error:
-                raise StoreError("the simulated disk failed")
+                raise StoreError(INJECTED_ERROR_TEXT)
             step.begin.reach(self)
             yield None
             txn = self._engine.prepare()

@@ -15,14 +15,12 @@ import trio
 from shardkv.errors import flatten_exception_group
 from shardkv.places import parse_peer_name
 from shardkv.store.errors import StoreError
-from shardkv.tools.cluster.cut_file import DiskFaults
 from shardkv.tools.cluster.layout import Layout
 from shardkv.tools.testkit.harness.call_log import records_calls
 from shardkv.tools.testkit.harness.cluster import Cluster
 from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_KILLED, DOWN_REASON_POWER_CUT, DOWN_REASON_STOPPED
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.peer_exits import PeerExit
-from shardkv.tools.testkit.harness.scenario import judge_peer_exits
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster
 from shardkv.tools.testkit.sim_cluster.directories import DiskCopies
 from shardkv.tools.testkit.sim_cluster.world_adapter import sim_world_of
@@ -52,6 +50,7 @@ class SimulatedFixtureCluster(SimCluster):
         faults.checks.append(self._copies.changed)
         self._layout = layout
         self._peer_exits: list[PeerExit] = []
+        """The exits for the report of a failed test. Their group has judged them already."""
         self._fatal_bug: PeerExit | None = None
         """The exception in a peer that ended the whole simulation, or None."""
         self._test_was_at: list[tuple[FrameType, int]] = []
@@ -68,7 +67,6 @@ class SimulatedFixtureCluster(SimCluster):
             yield
         finally:
             self._world._trace.log = None
-            judge_peer_exits(self._faults, self._peer_exits)
             for group in self._raft_groups():
                 for alive in group.peers.values():
                     alive.host._powered = True
@@ -94,8 +92,9 @@ class SimulatedFixtureCluster(SimCluster):
         died = [error for error in died if str(why).endswith(f"{type(error).__name__}: {error}")]
         bugs = (error for error in died if not isinstance(error, StoreError | OSError))
         text = "".join(line for error in bugs for line in traceback.format_exception(error)).rstrip()
-        end = PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died, is_error=bool(died))
-        self._peer_exits.append(end._replace(has_met_disk_error=self._disk_faults.get(name, DiskFaults()).fails))
+        self._peer_exits.append(
+            PeerExit(int(time.time() * 1000), name, str(why), text, is_planned=not died, is_error=bool(died))
+        )
 
     def _record_fatal_bug(self, test: trio.lowlevel.Task, host: str, error: Exception) -> None:
         if self._fatal_bug is None and parse_peer_name(host):
