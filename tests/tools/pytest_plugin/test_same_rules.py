@@ -133,3 +133,90 @@ def test_a_disk_that_fails_by_its_conditions_fails_no_simulation(shardkv_sim):
             await cluster.client().put("key", b"")
 
     shardkv_sim(body, disk=DiskConditions(error=0.005))
+
+
+async def keep_a_workload(cluster, task_status=trio.TASK_STATUS_IGNORED):
+    async with cluster.workload():
+        task_status.started()
+        await trio.sleep_forever()
+
+
+async def restart(cluster):
+    await cluster.kill(PEER)
+    await cluster.start(PEER)
+
+
+async def cut_briefly(cluster):
+    cluster.isolate(PEER)
+    await trio.sleep(0.0001)
+    cluster.heal()
+
+
+@pytest.mark.parametrize("lasts_s", [0, 2])
+@pytest.mark.parametrize("fault", [restart, cut_briefly])
+@pytest.mark.parametrize("seed", [1, 2, 3])  # the workload's task may get its first turn before the restart or after it
+def test_a_workload_that_begins_after_the_faults_fails_its_test(shardkv_sim, seed, fault, lasts_s):
+    async def body(world):
+        cluster = await start_cluster(world, **THREE)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_a_workload, cluster)
+            await fault(cluster)
+            await trio.sleep(lasts_s)
+            nursery.cancel_scope.cancel()
+
+    shardkv_sim.seed = seed
+    with pytest.raises(AssertionError, match="the workload has met no fault"):
+        shardkv_sim(body)
+
+
+async def faults_in_the_background(cluster, nursery):
+    nursery.start_soon(restart, cluster)
+    async with cluster.workload():
+        await trio.sleep(1)
+
+
+async def fault_before(cluster, nursery):
+    await restart(cluster)
+    await nursery.start(keep_a_workload, cluster)
+
+
+async def restart_in_the_background(cluster, nursery):
+    await cluster.kill(PEER)
+    nursery.start_soon(cluster.start, PEER)
+    async with cluster.workload():
+        await trio.sleep(1)
+
+
+async def fault_that_lasts(cluster, nursery):
+    nursery.start_soon(keep_a_workload, cluster)
+    await cluster.kill(PEER)
+    await trio.sleep(5)
+    await cluster.start(PEER)
+
+
+async def later_fault(cluster, nursery):
+    nursery.start_soon(keep_a_workload, cluster)
+    await restart(cluster)
+    await trio.sleep(5)
+    await restart(cluster)
+
+
+async def second_workload(cluster, nursery):
+    await nursery.start(keep_a_workload, cluster)
+    nursery.start_soon(keep_a_workload, cluster)
+    await restart(cluster)
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [faults_in_the_background, fault_before, restart_in_the_background, fault_that_lasts, later_fault, second_workload],
+)
+def test_other_orders_of_faults_and_workloads(shardkv_sim, scenario):
+    async def body(world):
+        cluster = await start_cluster(world, **THREE)
+        async with trio.open_nursery() as nursery:
+            await scenario(cluster, nursery)
+            nursery.cancel_scope.cancel()
+
+    with pytest.raises(AssertionError, match="no fault") if scenario is faults_in_the_background else nullcontext():
+        shardkv_sim(body)

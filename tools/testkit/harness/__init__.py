@@ -24,6 +24,7 @@ What these use:
     crash_points        the named points at which a peer can crash, and the reasons why a peer is down
     damage              chooses the record in which a bit is flipped
     kept_connections    lets the calls of a churn share their connections to real peers
+    late_workload       notices a workload that has begun only after the faults were over
     progress            each peer's role and log positions, and which leader a majority follows
     shard_mover         moves shards during a workload, and checks the controllers' history
     snapshots           makes a group write a snapshot now

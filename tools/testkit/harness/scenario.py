@@ -25,6 +25,8 @@ _LINK_FAULT_CALLS = ("isolate", "partition", "cut_one_way", "slow_link")
 _DISK_FAULT_CALLS = ("slow_disk", "disk_full", "disk_error", "long_logs")
 _PROCESS_FAULT_CALLS = ("kill", "stop", "power_cut", "crash_group", "crash_at")
 _DATA_LOSS_CALLS = ("wipe", "damage")
+FAULT_CALLS = (*_LINK_FAULT_CALLS, *_DISK_FAULT_CALLS, *_PROCESS_FAULT_CALLS, *_DATA_LOSS_CALLS, "pause")
+"""The calls of a cluster that cause a fault."""
 _FAULTS_ENDED_BY_CALL = {
     "heal": _LINK_FAULT_CALLS,
     "partition": ("partition",),

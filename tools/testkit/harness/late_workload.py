@@ -1,0 +1,67 @@
+"""Notice a workload that has begun only after the test's faults were over, as can happen with `nursery.start_soon`.
+
+The faults cannot wait for such a workload instead: those of links are not async, and a workload cannot begin while a
+group has no majority.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from shardkv.tools.testkit.harness.fault_log import FaultLog
+from shardkv.tools.testkit.harness.scenario import FAULT_CALLS
+
+_REPAIR_CALLS = ("start", "resume", "heal", "heal_disk", "replace")
+
+
+class LateWorkloadCheck:
+    """A check that a workload meets a fault, if another task has caused faults while the workload was starting. One
+    fault is enough, because a task that causes faults all the time is ordinary.
+
+    Create it in the workload's task, right after the workload's step was added to `faults`.
+    """
+
+    def __init__(self, faults: FaultLog) -> None:
+        self._faults = faults
+        self._ancestors = _ancestors_of(trio.lowlevel.current_task())
+        self._first = len(faults.steps)
+        """The index of the first step that can have overlapped the workload's start."""
+        if self._first > 1 and (before := faults.steps[-2]).call in _REPAIR_CALLS and not before.end_ms:
+            self._first -= 2  # a simulated kill and start can both come before a new task's first turn
+        self._first_in_block: int | None = None
+        self._is_satisfied = bool(faults.workloads)  # an earlier workload meets the faults
+
+    def note_beginning(self, *, has_fault: bool) -> None:
+        """Note that the workload's start is over, and whether a fault is in force. Only the first call counts."""
+        if self._first_in_block is None:
+            self._first_in_block = len(self._faults.steps)
+            self._is_satisfied |= has_fault
+
+    def report(self) -> None:
+        """At the workload's end, make it a mistake of the test if the workload has come too late for all faults."""
+        steps = self._faults.steps
+        faults = [index for index, step in enumerate(steps) if step.call in FAULT_CALLS]
+        assert self._first_in_block is not None
+        if self._is_satisfied or not faults or faults[-1] >= self._first_in_block:
+            return
+        if faults[-1] >= self._first or any(map(self._is_repair_by_ancestor, range(self._first, self._first_in_block))):
+            self._faults.missed.append(
+                f"the workload has met no fault: `{steps[faults[-1]].text}` was over before the workload had begun. "
+                "Cause faults inside its block. If it runs in the background, start it with "
+                "`await nursery.start(...)`, and call `task_status.started()` inside its block."
+            )
+
+    def _is_repair_by_ancestor(self, index: int) -> bool:
+        # After `start_soon`, the parent causes its first fault before the workload's task gets a turn, so only the
+        # repair overlaps the start. A repair by another task is ordinary: a peer may restart in the background.
+        step = self._faults.steps[index]
+        has_succeeded = step.end_ms > 0
+        return step.call in _REPAIR_CALLS and has_succeeded and self._faults.callers.get(index) in self._ancestors
+
+
+def _ancestors_of(task: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
+    ancestors = []
+    while task.parent_nursery is not None:
+        task = task.parent_nursery.parent_task
+        ancestors.append(task)
+    return ancestors
