@@ -127,6 +127,7 @@ def test_no_damaged_or_missing_record_raises_a_false_alarm(point):
                 await cluster.start(peer)
         await cluster.crash_group(0)
         world._watch = None  # it does not allow a disk to go back
+        cluster.expect_fault(peer)
         disks = {kind: world._disks[peer, kind].copy() for kind in ("log", "state")}
         records = [
             (kind, name, key) for kind in disks for name, table in disks[kind].tables.items() for key in table.keys
