@@ -5,9 +5,12 @@ from __future__ import annotations
 import io
 import os
 import sqlite3
+import tempfile
+import threading
 from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 import trio
@@ -44,6 +47,11 @@ AT_RISK = [
     "wal off insert checkpoint full insert",
     "wal off insert reopen insert",
     "wal off insert full fsync",
+    "off insert rename",
+    "off insert rename reopen",
+    "off insert reopen rename reopen index",
+    "off insert link unlink",
+    "off insert fsync unlink reopen off insert",
 ]
 DURABLE = [
     "off full insert",
@@ -66,6 +74,12 @@ DURABLE = [
     "wal normal insert truncate",
     "wal normal insert reopen",
     "wal off insert checkpoint full insert checkpoint",
+    "off insert reopen unlink",
+    "off insert unlink",
+    "off insert reopen unlink reopen insert",
+    "wal off insert full unlink",
+    "off insert fsync link unlink",
+    "off insert rename sync",
 ]
 
 
@@ -84,7 +98,8 @@ def crash_and_start(program, *args) -> None:
 @pytest.mark.parametrize("steps", AT_RISK + DURABLE)
 def test_commits_of_sqlite_count_as_unsynced_until_their_file_is_synced(steps, as_script) -> None:
     async def program():
-        db, script = sqlite3.connect("db", autocommit=True), ["CREATE TABLE IF NOT EXISTS t (a)"]
+        create = "CREATE TABLE IF NOT EXISTS t (a)"
+        db, script = sqlite3.connect("db", autocommit=True), [create]
         for step in (*steps.split(), "end"):
             if step in STATEMENTS:
                 script.append(STATEMENTS[step])
@@ -97,7 +112,8 @@ def test_commits_of_sqlite_count_as_unsynced_until_their_file_is_synced(steps, a
             script.clear()
             if step == "reopen":
                 db.close()
-                db = sqlite3.connect("db", autocommit=True)
+                is_new, db = not Path("db").exists(), sqlite3.connect("db", autocommit=True)
+                script += [create] if is_new else []
             elif step == "fsync":
                 with Path("db").open("rb") as file:
                     os.fsync(file)
@@ -105,10 +121,53 @@ def test_commits_of_sqlite_count_as_unsynced_until_their_file_is_synced(steps, a
                 os.sync()
             elif step == "rename":
                 Path("db").rename("new")
+            elif step == "link":
+                os.link("db", "new")
+            elif step == "unlink":
+                Path("db").unlink()
         await trio.sleep_forever()
 
-    with pytest.raises(NotSimulated, match="database db with synchronous") if steps in AT_RISK else nullcontext():
+    name = "db" if {"rename", "link"}.isdisjoint(steps.split()) else "new"
+    with pytest.raises(NotSimulated, match=f"database {name} with synchronous") if steps in AT_RISK else nullcontext():
         crash_and_start(program)
+
+
+def load_unsynced(path):
+    db = sqlite3.connect(path)
+    db.executescript("PRAGMA synchronous = OFF; CREATE TABLE t (a); INSERT INTO t VALUES (1)")
+    return db
+
+
+def test_unsynced_commits_move_with_their_directory_and_the_test_must_not_read_them() -> None:
+    async def program():
+        Path("old").mkdir()
+        with closing(load_unsynced("old/db")):
+            Path("old").rename("new")
+        os.sync()
+        Path("old").mkdir()
+        with closing(load_unsynced("old/db")):
+            Path("old").rename("newer")
+        fd = os.open(".", os.O_RDONLY)
+        os.fsync(fd)
+        os.close(fd)
+
+    async def main(world):
+        host = world.host("a", program)
+        await trio.sleep(1)
+        host.crash()
+        sqlite3.connect(host.folder / "newer/db").close()
+
+    with pytest.raises(NotSimulated, match="database newer/db with synchronous = OFF:"):
+        run_world(main)
+
+
+def test_a_database_in_a_temporary_directory_needs_no_sync() -> None:
+    async def program():
+        with tempfile.TemporaryDirectory() as folder:
+            load_unsynced(f"{folder}/db").close()
+        load_unsynced(f"{tempfile.mkdtemp()}/db").close()
+
+    crash_and_start(program)
 
 
 def test_a_connection_from_a_function_is_examined_too() -> None:
@@ -202,3 +261,26 @@ def test_a_kill_closes_a_directly_constructed_connection_but_not_that_of_the_tes
             return db.execute("SELECT * FROM t").fetchall()
 
     assert run_world(main) == []
+
+
+def test_a_kill_leaves_alone_the_connection_of_a_real_thread_at_the_address_of_one_of_the_host() -> None:
+    requests, replies = SimpleQueue(), SimpleQueue()
+
+    def construct_in_place():
+        db = requests.get(timeout=60)
+        db.__init__(":memory:", check_same_thread=False)  # as when the allocator reuses the memory
+        replies.put(db)
+
+    async def program():
+        requests.put(sqlite3.Connection(":memory:"))
+
+    async def main(world):
+        host = world.host("a", program)
+        await trio.sleep(1)
+        with closing(replies.get(timeout=60)) as db:
+            host.kill()
+            return db.execute("SELECT 1").fetchall()
+
+    (thread := threading.Thread(target=construct_in_place)).start()
+    assert run_world(main) == [(1,)]
+    thread.join()

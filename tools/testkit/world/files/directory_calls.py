@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from shardkv.tools.testkit.world.base.current import raise_os_error, require_live_host
+from shardkv.tools.testkit.world.files.databases import changing_name
 from shardkv.tools.testkit.world.files.descriptors import unpatched_builtin
 from shardkv.tools.testkit.world.files.file_calls import RealCall, after_name_change, crash_point_before_change
 from shardkv.tools.testkit.world.files.host_files import HostFiles, intercept, patch_function
@@ -66,7 +67,8 @@ def _link(host: HostFiles, call: RealCall, src: Any, dst: Any, **options: Any) -
     if old.path.startswith("/proc/") and (fd := old.path.rpartition("/")[2]).isdigit():  # a file from O_TMPFILE
         old = locate_file(host, int(fd))
     _check_same_disk(old, new)
-    _create_entry(host, new, "link", partial(call, src, dst, **options), linked=True)
+    with changing_name(host, old, new, keeps_old=True):
+        _create_entry(host, new, "link", partial(call, src, dst, **options), linked=True)
 
 
 def _check_same_disk(old: FileLocation, new: FileLocation) -> None:
@@ -88,7 +90,8 @@ def _remove(host: HostFiles, call: RealCall, path: Any, *, dir_fd: int | None = 
     if folder is not None:
         folder.rescan_database_files(inside)
         folder.before_removal(inside)
-    call(path, dir_fd=dir_fd)
+    with changing_name(host, place):
+        call(path, dir_fd=dir_fd)
     if call.__name__ != "rmdir":
         note_removed(host, place)
     host.handles.temp_files.pop(inside, None)
@@ -104,7 +107,8 @@ def _rename(host: HostFiles, call: RealCall, src: Any, dst: Any, **options: Any)
     _check_same_disk(old, new)
     if new.folder is not None and new.folder.node_at(new.path) is not new.folder.node_at(old.path):
         new.folder.before_removal(new.path)
-    call(src, dst, **options)
+    with changing_name(host, old, new):
+        call(src, dst, **options)
     note_removed(host, old)
     note_written(host, new)
     if new.folder is not None:
