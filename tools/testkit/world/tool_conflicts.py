@@ -2,11 +2,14 @@
 
 If they would conflict, the world fails with `NotSimulated` before the second tool has changed anything. pyfakefs is
 noticed only if it was imported before the world starts, as its pytest plugin does. Debuggers are handled in `current`.
+
+A second world that runs at the same time would conflict too, and is refused.
 """
 
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn
@@ -62,3 +65,17 @@ def block_conflicting_tools() -> Iterator[None]:
             if name in _TIME_MACHINE_FUNCTIONS:
                 undo.enter_context(BuiltinRedirect(_TIME_MACHINE_FUNCTIONS[name], target))
         yield
+
+
+_running = threading.Lock()
+
+
+@contextmanager
+def only_world_of_process() -> Iterator[None]:
+    """Refuse a second world during the block. Two that overlap would restore each other's patches, for good."""
+    if not _running.acquire(blocking=False):
+        raise RuntimeError("another world is running in this process: run worlds in turn, or in separate processes")
+    try:
+        yield
+    finally:
+        _running.release()

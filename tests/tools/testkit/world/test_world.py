@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 from time import monotonic as imported_by_name
 from typing import Any
 
@@ -216,6 +217,25 @@ def test_what_a_program_raises_ends_the_world() -> None:
     assert world.now() == 1
     with pytest.raises(RuntimeError, match="was run already"):
         world.run(main)
+
+
+def test_a_second_world_in_another_thread_is_refused() -> None:
+    starts, results = SimpleQueue(), SimpleQueue()
+
+    def run_second() -> None:
+        starts.get(timeout=60)
+        try:
+            results.put(World().run(trio.sleep, 1))
+        except RuntimeError as error:
+            results.put(error)
+
+    async def main() -> object:
+        starts.put(None)
+        return results.get(timeout=60)
+
+    (thread := threading.Thread(target=run_second)).start()
+    assert "another world is running" in str(World().run(main))
+    thread.join()
 
 
 def test_a_world_that_does_not_end_is_ended() -> None:
