@@ -14,6 +14,7 @@ from pathlib import Path
 
 from shardkv.places import PEER_NAME_PREFIX, SECRET_FILE, TOKEN_FILE, parse_peer_name
 from shardkv.raftlog.net.access import REDACTED_TOKEN, TOKEN_BYTES, TOKEN_PATTERN, token_id
+from shardkv.store.presence import is_file
 from shardkv.user_files import MAX_TOKEN_FILE_BYTES, read_text
 lazy from shardkv.tools.inspect.cluster.reader_client import ask_each_or_empty
 
@@ -44,7 +45,10 @@ class TokenRedactor:
         texts = [os.environ.get("SHARDKV_TOKEN", "")]
         for file in (folder / name for folder in folders for name in (SECRET_FILE, TOKEN_FILE)):
             try:
-                texts.append(read_text(file, MAX_TOKEN_FILE_BYTES))
+                if is_file(file):  # to open a pipe of that name would block
+                    texts.append(read_text(file, MAX_TOKEN_FILE_BYTES))
+                else:
+                    self._lacks_a_file = True
             except OSError, ValueError:  # a test may have deleted it, and a copy of the disks may lack it
                 self._lacks_a_file = True
         tokens = {token.lower() for token in TOKEN_PATTERN.findall(" ".join(texts))}

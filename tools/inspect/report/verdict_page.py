@@ -198,7 +198,9 @@ class VerdictWithMassWrites:
 def _redactor_for_peers(places: Iterable[Path]) -> TokenRedactor:
     """Return the redactor for a page about the peers at `places`. For the disks of a failed test, it has the rules of
     the page that the test has written."""
-    folders = list(dict.fromkeys(place.absolute().parent for place in places if is_dir(place)))
+    # A link may lead out of the cluster's directory, or into it.
+    paths = (path for place in places if is_dir(place) for path in (place.absolute(), place.resolve()))
+    folders = list(dict.fromkeys(path.parent.resolve() for path in paths if path.name != ".."))
     records = filter(None, map(read_record, folders))
     # An application's keys are often hashes, which look like tokens. A page without them would be useless.
     return TokenRedactor(folders, "", only_known=not any(one.failure and not one.is_virtual for one in records))

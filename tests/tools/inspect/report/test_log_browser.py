@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from hashlib import sha256
@@ -102,6 +103,23 @@ def test_a_page_hides_the_tokens_in_keys_and_values(tmp_path: Path, has_failed_t
         assert "of/(hidden)" in shown and token[:16] not in shown
         assert (digest in shown) != has_failed_test  # which may have issued that as a token
         file.unlink()
+
+
+@pytest.mark.parametrize("path", ["link", "cluster/{peer}/log/.."])
+def test_a_page_hides_the_token_by_whichever_path_the_peer_is_named(tmp_path: Path, path: str) -> None:
+    token = sha256(b"token").hexdigest()
+    (cluster := tmp_path / "cluster").mkdir()
+    (cluster / "admin.token").write_text(token)
+    peer = PeerBuilder(0, [INSTALL, command(3, 2, p.Put(f"of/{token}".encode(), b""))], 3).write(cluster)
+    (tmp_path / "link").symlink_to(peer)
+    run(tmp_path / path.format(peer=peer.name), "--html", file := tmp_path / "page.html")
+    assert "of/(hidden)" in json.dumps(browser_data(file))
+
+
+def test_a_pipe_with_the_name_of_a_token_file_is_not_waited_for(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "admin.token")
+    run(PeerBuilder(0, [INSTALL], 2).write(tmp_path), "--html", file := tmp_path / "page.html")
+    assert browser_data(file)
 
 
 def test_a_redacted_page_does_not_quote_an_undecodable_command(tmp_path: Path) -> None:
