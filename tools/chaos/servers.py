@@ -7,6 +7,7 @@ the operating system's socket table, so each member needs only one address for e
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from math import inf
@@ -20,6 +21,7 @@ from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.tools.chaos.arena import CLIENT_HOST, Arena, NotConverged
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import Member, ServerProcess, System, call_user_function
+from shardkv.tools.cluster.local import EXIT_AFTER_SIGNAL_TIMEOUT_S
 from shardkv.tools.cluster.processes import ProcessError, connection_owner_pid, free_ports, session_pids
 from shardkv.tools.proxy import Proxy, open_proxy
 from shardkv.tools.testkit.harness.watchdog import Watchdog
@@ -57,9 +59,14 @@ async def open_servers(
             yield arena
         finally:
             with trio.CancelScope(shield=True):
-                await arena.kill(member.name for member in system.members if member.process.is_running())
-                for place in places.values():
-                    await place.unmount()
+                try:
+                    await arena.kill(member.name for member in system.members if member.process.is_running())
+                finally:  # the system's own `kill` may have failed
+                    for member in system.members:
+                        member.process.signal(signal.SIGKILL)
+                        await member.process.wait_ended(EXIT_AFTER_SIGNAL_TIMEOUT_S)
+                    for place in places.values():
+                        await place.unmount()
 
 
 async def _create_members(folder: Path, system: System, proxy: Proxy, stack: AsyncExitStack) -> list[Member]:

@@ -300,6 +300,32 @@ def test_a_server_that_does_not_start_is_told_with_its_last_words(tmp_path: Path
         played(tmp_path, Broken)
 
 
+@pytest.mark.process
+async def test_a_broken_kill_method_leaves_no_server_and_no_mount(tmp_path: Path) -> None:
+    class Unkillable(System):
+        size, model = 2, object()  # with a model, no client is tried
+
+        async def start(self, member):
+            member.process.start(["sleep", "60"])
+
+        def ready(self):
+            return True
+
+        def kill(self, member):
+            raise RuntimeError("a typo")
+
+    system, place = Unkillable(), AsyncMock()
+    try:
+        with pytest.RaisesGroup(RuntimeError, flatten_subgroups=True, allow_unwrapped=True):
+            async with open_servers(tmp_path, system, Random(1), [lambda _: place]):
+                pass
+        assert [member.process.exit_code() for member in system.members] == [-signal.SIGKILL] * 2
+        assert place.unmount.await_count == 2
+    finally:
+        for member in system.members:
+            member.process.signal(signal.SIGKILL)
+
+
 async def test_methods_may_block_or_be_async() -> None:
     async def twice(number: int) -> int:
         return 2 * number
