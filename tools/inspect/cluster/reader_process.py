@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from io import FileIO
 from pathlib import Path
-from tempfile import TemporaryFile, mkdtemp
+from tempfile import TemporaryFile, gettempdir
 from typing import IO
 
 from shardkv.store.directory import owner_fingerprint
@@ -70,7 +70,8 @@ class ReaderProcess:
         with ExitStack() as ours, ExitStack() as theirs:
             folder = ""
             with suppress(OSError):  # most questions need no temporary files
-                folder = mkdtemp(prefix="shardkv-inspect-")
+                # Only a name: until the reader runs, nobody would remove a folder if this process were killed.
+                folder = str(Path(gettempdir(), f"shardkv-inspect-{os.urandom(8).hex()}"))
                 _folders().add(Path(folder))
                 ours.callback(_remove_folder, Path(folder))  # the process may die and leave them
                 start = start._replace(temporary_folder=folder)  # and so may this one

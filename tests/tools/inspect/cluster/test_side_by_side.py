@@ -270,10 +270,25 @@ def test_no_process_or_folder_outlives_the_command(tmp_path, end: str) -> None:
 
 @pytest.mark.medium
 def test_the_folder_of_a_reader_that_was_never_closed_goes_with_the_process(tmp_path) -> None:
-    program = f"from {reader_process.__name__} import *; ReaderProcess('info', ['nowhere'], {{}}); print(os.listdir())"
+    program = f"""from {reader_process.__name__} import ReaderProcess, _folders, os
+reader = ReaderProcess('info', ['nowhere'], {{}})
+reader._exit_pipe.read()
+os.mkdir(*_folders())  # again, so that only this process is left to remove it
+print(os.listdir())"""
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environment, capture_output=True)
     assert b"shardkv-inspect-" in done.stdout and not [*tmp_path.iterdir()]
+
+
+@pytest.mark.medium
+def test_a_command_that_is_killed_while_its_fork_server_starts_leaves_no_folder(tmp_path) -> None:
+    program = f"""from {reader_process.__name__} import *
+os.kill(get_or_start_fork_server()._process.pid, {signal.SIGSTOP:d})
+reader = ReaderProcess('info', ['nowhere'], {{}})
+os.killpg(0, {signal.SIGKILL:d})"""
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    done = subprocess.run([sys.executable, "-c", program], env=environment, start_new_session=True)
+    assert done.returncode == -signal.SIGKILL and not [*tmp_path.iterdir()]
 
 
 @pytest.mark.slow
