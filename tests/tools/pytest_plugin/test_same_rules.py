@@ -125,6 +125,17 @@ def test_injected_errors_of_the_disk_fail_no_simulation(run):
     run(body)
 
 
+def test_a_controller_that_is_asked_while_it_stops_meets_no_error(run):
+    async def body(world):
+        cluster = await start_cluster(world, **ONE | {"ctrl_peers": 3})
+        peer = await cluster.leader(0)
+        await cluster.slow_disk(peer, 0.3)
+        async with cluster.workload():  # it asks every controller
+            await cluster.stop(peer)
+
+    run(body)
+
+
 def test_a_disk_that_fails_by_its_conditions_fails_no_simulation(shardkv_sim):
     async def body(world):
         cluster = await start_cluster(world, **THREE | {"ctrl_peers": 3})
