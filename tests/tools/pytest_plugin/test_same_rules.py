@@ -72,6 +72,42 @@ async def test_calls_in_tasks_of_asyncio_are_no_mistake_even_if_their_host_crash
     assert (await cluster.client().get("two")).version
 
 
+@pytest.mark.parametrize("end", ["crash", "kill", "end of the test"])
+async def test_calls_that_wait_for_their_turn_when_their_host_ends_are_no_mistake(world, end):
+    cluster = await start_cluster(world, **ONE)
+
+    async def main():
+        kv, turn = cluster.client(), asyncio.Semaphore(0)
+
+        async def in_turn(call):
+            async with turn:
+                await call
+
+        calls = [kv.get("key"), cluster.controller_client().query()]
+        await asyncio.gather(*map(in_turn, calls))
+
+    host = world.host("app", main, backend="asyncio")
+    await trio.sleep(1)
+    if end != "end of the test":
+        getattr(host, end)()
+        host.start()
+        await trio.sleep(1)
+
+
+def test_a_call_that_a_running_host_drops_fails_a_simulation(world):
+    async def body():
+        cluster = await start_cluster(world, **ONE)
+
+        async def main():
+            _stored = cluster.client().put("key", b"")
+
+        world.host("app", main)
+        await trio.sleep(1)
+
+    with pytest.raises(AssertionError, match=r"put\(\) had no effect"):
+        world.run(body)
+
+
 STORED = f"""
 KEPT = []
 
