@@ -267,3 +267,57 @@ def test_other_orders_of_faults_and_workloads(shardkv_sim, scenario):
 
     with pytest.raises(AssertionError, match="no fault") if scenario is faults_in_the_background else nullcontext():
         shardkv_sim(body)
+
+
+async def random_faults_later(cluster, nursery):
+    nursery.start_soon(keep_a_workload, cluster)
+    await restart(cluster)
+    await inject_faults(cluster.group(1), 2, kinds=["crash"], every_s=0.2, lasts_s=0.2)
+
+
+async def needless_repair_after_an_earlier_workload(cluster, nursery):
+    async with cluster.workload():
+        await restart(cluster)
+    nursery.start_soon(keep_a_workload, cluster)
+    await trio.sleep(0.0001)
+    cluster.heal()
+
+
+async def short_workload_among_endless_faults(cluster, nursery):
+    async def cause_faults():
+        while True:
+            await cut_briefly(cluster)
+            await trio.sleep(1)
+
+    nursery.start_soon(cause_faults)
+    for seconds in (0, 1):
+        async with cluster.workload():
+            await trio.sleep(seconds)
+
+
+@pytest.mark.parametrize(
+    "scenario", [random_faults_later, needless_repair_after_an_earlier_workload, short_workload_among_endless_faults]
+)
+def test_faults_that_a_workload_has_met_are_no_mistake(shardkv_sim, scenario):
+    test_other_orders_of_faults_and_workloads(shardkv_sim, scenario)
+
+
+def test_a_late_workload_is_noticed_in_the_nursery_of_another_task(shardkv_sim):
+    async def lend_a_nursery(task_status):  # as pytest-trio's fixture `nursery` does
+        async with trio.open_nursery() as nursery:
+            task_status.started(nursery)
+            await trio.sleep_forever()
+
+    async def scenario(cluster, nursery):
+        nursery.start_soon(keep_a_workload, cluster)
+        await cut_briefly(cluster)
+
+    async def body(world):
+        cluster = await start_cluster(world, **THREE)
+        async with trio.open_nursery() as outer:
+            outer.start_soon(scenario, cluster, await outer.start(lend_a_nursery))
+            await trio.sleep(1)
+            outer.cancel_scope.cancel()
+
+    with pytest.raises(AssertionError, match="the workload has met no fault"):
+        shardkv_sim(body)

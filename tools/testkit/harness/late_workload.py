@@ -23,7 +23,10 @@ class LateWorkloadCheck:
 
     def __init__(self, faults: FaultLog) -> None:
         self._faults = faults
-        self._ancestors = _ancestors_of(trio.lowlevel.current_task())
+        self._task = trio.lowlevel.current_task()
+        self._ancestors = _ancestors_of(self._task)
+        ends = (index for index, step in enumerate(faults.steps) if step.call == "final_checks")
+        self._end_of_earlier_workload = max(ends, default=0)
         self._first = len(faults.steps)
         """The index of the first step that can have overlapped the workload's start."""
         if self._first > 1 and (before := faults.steps[-2]).call in _REPAIR_CALLS and not before.end_ms:
@@ -37,26 +40,46 @@ class LateWorkloadCheck:
             self._first_in_block = len(self._faults.steps)
             self._is_satisfied |= has_fault
 
-    def report(self) -> None:
+    def report(self, *, has_had_random_faults: bool) -> None:
         """At the workload's end, make it a mistake of the test if the workload has come too late for all faults."""
-        steps = self._faults.steps
-        faults = [index for index, step in enumerate(steps) if step.call in FAULT_CALLS]
+        log = self._faults
+        faults = [index for index, step in enumerate(log.steps) if step.call in FAULT_CALLS]
         assert self._first_in_block is not None
-        if self._is_satisfied or not faults or faults[-1] >= self._first_in_block:
+        if not faults:
             return
-        if faults[-1] >= self._first or any(map(self._is_repair_by_ancestor, range(self._first, self._first_in_block))):
-            self._faults.missed.append(
-                f"the workload has met no fault: `{steps[faults[-1]].text}` was over before the workload had begun. "
-                "Cause faults inside its block. If it runs in the background, start it with "
-                "`await nursery.start(...)`, and call `task_status.started()` inside its block."
-            )
+        last, culprit = faults[-1], log.callers.get(faults[-1])
+        if self._is_satisfied or last >= self._first_in_block:
+            log.callers_of_met_faults.add(culprit)
+            log.callers_of_met_faults.update(log.callers.get(one) for one in faults if one >= self._first_in_block)
+            return
+        if has_had_random_faults or last < self._end_of_earlier_workload:
+            return
+        if last < self._first and not any(
+            self._is_telling_repair(index, culprit) for index in range(self._first, self._first_in_block)
+        ):
+            return
+        text = (
+            f"the workload has met no fault: `{log.steps[last].text}` was over before the workload had begun. "
+            "Cause faults inside its block. If it runs in the background, start it with "
+            "`await nursery.start(...)`, and call `task_status.started()` inside its block."
+        )
+        if culprit in self._ancestors:
+            log.missed.append(text)
+            return
+        # Whether one short workload falls between the faults of a background task depends on the seed.
+        unreported = iter([text])
+        log.checks.append(lambda: [] if culprit in log.callers_of_met_faults else list(unreported))
 
-    def _is_repair_by_ancestor(self, index: int) -> bool:
-        # After `start_soon`, the parent causes its first fault before the workload's task gets a turn, so only the
-        # repair overlaps the start. A repair by another task is ordinary: a peer may restart in the background.
-        step = self._faults.steps[index]
+    def _is_telling_repair(self, index: int, culprit: trio.lowlevel.Task | None) -> bool:
+        # After `start_soon`, its caller causes the first fault before the workload's task gets a turn, so only the
+        # repair overlaps the start. With a fixture's nursery, that caller is no ancestor. A repair by any other task
+        # is ordinary: a peer may restart in the background.
+        step, caller = self._faults.steps[index], self._faults.callers.get(index)
         has_succeeded = step.end_ms > 0
-        return step.call in _REPAIR_CALLS and has_succeeded and self._faults.callers.get(index) in self._ancestors
+        may_have_spawned = caller in self._ancestors or (
+            caller is not None and caller is culprit and self._task not in (caller, *_ancestors_of(caller))
+        )
+        return step.call in _REPAIR_CALLS and has_succeeded and may_have_spawned
 
 
 def _ancestors_of(task: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
