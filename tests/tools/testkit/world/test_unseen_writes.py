@@ -161,6 +161,33 @@ def test_unsynced_commits_move_with_their_directory_and_the_test_must_not_read_t
         run_world(main)
 
 
+def test_an_open_connection_follows_its_renamed_directory() -> None:
+    async def program():
+        Path("old").mkdir()
+        db = sqlite3.connect("old/db", autocommit=True)
+        db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; CREATE TABLE t (a)")
+        Path("old").rename("new")
+        os.sync()
+        db.execute("INSERT INTO t VALUES (1)")
+        await trio.sleep_forever()
+
+    with pytest.raises(NotSimulated, match="database new/db with synchronous = NORMAL"):
+        crash_and_start(program)
+
+
+@pytest.mark.parametrize("put_away", [Path.unlink, partial(Path.rename, target="loaded")])
+def test_an_open_connection_is_not_blamed_for_a_new_file_of_its_name(put_away) -> None:
+    async def program():
+        with closing(load_unsynced("db")):
+            put_away(Path("db"))
+            os.sync()
+            with closing(sqlite3.connect("db")) as new:
+                new.execute("CREATE TABLE other (a)")
+            await trio.sleep_forever()
+
+    crash_and_start(program)
+
+
 def test_a_database_in_a_temporary_directory_needs_no_sync() -> None:
     async def program():
         with tempfile.TemporaryDirectory() as folder:
