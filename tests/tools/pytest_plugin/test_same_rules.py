@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -321,3 +322,30 @@ def test_a_late_workload_is_noticed_in_the_nursery_of_another_task(shardkv_sim):
 
     with pytest.raises(AssertionError, match="the workload has met no fault"):
         shardkv_sim(body)
+
+
+def test_short_workloads_in_the_background_need_not_all_meet_a_fault(shardkv_sim):
+    async def run_workloads(cluster):
+        for seconds in (0, 2):
+            async with cluster.workload():
+                await trio.sleep(seconds)
+
+    async def scenario(cluster, nursery):
+        nursery.start_soon(run_workloads, cluster)
+        for _ in range(4):
+            await cut_briefly(cluster)
+            await trio.sleep(1)
+
+    test_other_orders_of_faults_and_workloads(shardkv_sim, scenario)
+
+
+async def test_random_faults_of_a_world_count_while_they_still_run(world):
+    cluster = await start_cluster(world, **THREE)
+    async with trio.open_nursery() as outer:
+        outer.start_soon(partial(world.inject_faults, 100, hosts=[PEER], kinds=["pause"], every_s=0.3, lasts_s=0.1))
+        async with trio.open_nursery() as inner:
+            inner.start_soon(keep_a_workload, cluster)
+            await cut_briefly(cluster)
+            await trio.sleep(2)
+            inner.cancel_scope.cancel()
+        outer.cancel_scope.cancel()

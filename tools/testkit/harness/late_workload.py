@@ -63,10 +63,7 @@ class LateWorkloadCheck:
             "Cause faults inside its block. If it runs in the background, start it with "
             "`await nursery.start(...)`, and call `task_status.started()` inside its block."
         )
-        if culprit in self._ancestors:
-            log.missed.append(text)
-            return
-        # Whether one short workload falls between the faults of a background task depends on the seed.
+        # Whether one short workload falls between the faults of another task depends on the seed.
         unreported = iter([text])
         log.checks.append(lambda: [] if culprit in log.callers_of_met_faults else list(unreported))
 

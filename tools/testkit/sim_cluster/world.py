@@ -197,6 +197,9 @@ class SimWorld:
         else:
             self._after_start.append(act)
 
+    def _has_had_random_faults(self) -> bool:
+        return any(period.has_begun_a_fault for period in self._fault_periods)
+
     def _is_over(self) -> bool:
         """Return whether the test has ended, so that whatever still happens is the world's teardown."""
         return self._nursery.cancel_scope.cancel_called

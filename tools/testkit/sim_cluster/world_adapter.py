@@ -90,6 +90,10 @@ class WorldAdapter(SimWorld):
         self._watch, self._audit = InvariantMonitor(), AuditResults()
         self.now = tcp_world.now
 
+    def _has_had_random_faults(self) -> bool:
+        # A `World` records a period only when it has ended, but lists its faults ahead of time.
+        return super()._has_had_random_faults() or any(fault.begin_s <= self.now() for fault in self._tcp_world.faults)
+
     def note(self, text: str) -> None:
         """See `SimWorld.note`."""
         self._tcp_world.note(text)
