@@ -9,6 +9,7 @@ import tempfile
 import threading
 from contextlib import closing, nullcontext, suppress
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -161,17 +162,23 @@ def test_unsynced_commits_move_with_their_directory_and_the_test_must_not_read_t
         run_world(main)
 
 
-def test_an_open_connection_follows_its_renamed_directory() -> None:
+@pytest.mark.parametrize("is_synced", [False, True])
+@pytest.mark.parametrize("names", ["old new", "old between new", "new away new"])
+def test_an_open_connection_follows_its_renamed_directory(names, is_synced) -> None:
     async def program():
-        Path("old").mkdir()
-        db = sqlite3.connect("old/db", autocommit=True)
+        first = names.split()[0]
+        Path(first).mkdir()
+        db = sqlite3.connect(f"{first}/db", autocommit=True)
         db.executescript("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; CREATE TABLE t (a)")
-        Path("old").rename("new")
+        for old, new in pairwise(names.split()):
+            Path(old).rename(new)
         os.sync()
         db.execute("INSERT INTO t VALUES (1)")
+        if is_synced:
+            os.sync()
         await trio.sleep_forever()
 
-    with pytest.raises(NotSimulated, match="database new/db with synchronous = NORMAL"):
+    with nullcontext() if is_synced else pytest.raises(NotSimulated, match="database new/db with synchronous = NORMAL"):
         crash_and_start(program)
 
 
@@ -186,6 +193,32 @@ def test_an_open_connection_is_not_blamed_for_a_new_file_of_its_name(put_away) -
             await trio.sleep_forever()
 
     crash_and_start(program)
+
+
+def test_an_open_connection_is_not_blamed_for_a_file_that_replaces_its_own() -> None:
+    async def program():
+        with closing(load_unsynced("db")), closing(sqlite3.connect("new")) as new:
+            new.execute("CREATE TABLE other (a)")
+            Path("new").replace("db")
+            os.fsync(folder := os.open(".", os.O_RDONLY))
+            os.close(folder)
+        await trio.sleep_forever()
+
+    crash_and_start(program)
+
+
+def test_a_database_that_is_attached_under_a_used_name_is_checked() -> None:
+    async def program():
+        sqlite3.connect("part").close()
+        db = sqlite3.connect("db", autocommit=True)
+        db.execute("ATTACH 'part' AS part")
+        Path("part").unlink()
+        db.executescript("DETACH part; ATTACH 'part' AS part; PRAGMA part.synchronous = OFF; CREATE TABLE part.t (a)")
+        db.execute("INSERT INTO part.t VALUES (1)")
+        await trio.sleep_forever()
+
+    with pytest.raises(NotSimulated, match="database part with synchronous = OFF"):
+        crash_and_start(program)
 
 
 def test_a_database_in_a_temporary_directory_needs_no_sync() -> None:

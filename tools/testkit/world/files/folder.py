@@ -237,6 +237,12 @@ class HostFolder:
             else:
                 self._mark_trusted(path)
 
+    def follow_database_files(self, old: str, new: str) -> None:
+        """Record that open databases at or below `old` go on to write at `new`."""
+        self._databases |= {
+            new + path.removeprefix(old) for path in self._databases if f"{path}/".startswith(f"{old}/")
+        }
+
     def _mark_trusted(self, path: str) -> None:
         self._unsynced_databases.pop(path, None)
         if isinstance(node := self.node_at(path), File):
