@@ -55,6 +55,8 @@ class CutLinks(set[Link]):
 
     def __init__(self, links: Iterable[Link] = ()) -> None:
         super().__init__(links)
+        self.mended = 0
+        """How many cuts of a link have ended."""
         self.isolated: dict[str, frozenset[str]] = {}
         """For each isolated host, the hosts that existed when it was isolated."""
         self.leaks: dict[str, str] = {}
@@ -84,6 +86,7 @@ class CutLinks(set[Link]):
         """Open these links. Returns those that were cut."""
         closed = self.intersection(links)
         self.difference_update(closed)
+        self.mended += len(closed)
         self.isolated = {name: hosts for name, hosts in self.isolated.items() if self.of_host(name)}
         return closed
 

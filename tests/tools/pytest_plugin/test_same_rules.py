@@ -349,3 +349,51 @@ async def test_random_faults_of_a_world_count_while_they_still_run(world):
             await trio.sleep(2)
             inner.cancel_scope.cancel()
         outer.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_second_in_background", [False, True])
+def test_another_workload_that_meets_no_fault_is_no_excuse_for_a_late_one(run, is_second_in_background):
+    async def body(world):
+        cluster = await start_cluster(world, **THREE)
+        async with trio.open_nursery() as nursery:
+            for _ in range(1 + is_second_in_background):
+                nursery.start_soon(keep_a_workload, cluster)
+            await cut_briefly(cluster)
+            await trio.sleep(1)
+            if not is_second_in_background:
+                async with cluster.workload():
+                    pass
+            nursery.cancel_scope.cancel()
+
+    with pytest.raises(AssertionError, match="the workload has met no fault"):
+        run(body)
+
+
+def test_each_fault_may_come_from_a_task_of_its_own(shardkv_sim):
+    async def cause_faults(cluster):
+        while True:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(cut_briefly, cluster)
+            await trio.sleep(1)
+
+    async def scenario(cluster, nursery):
+        nursery.start_soon(cause_faults, cluster)
+        for seconds in (0, 2):
+            async with cluster.workload():
+                await trio.sleep(seconds)
+
+    test_other_orders_of_faults_and_workloads(shardkv_sim, scenario)
+
+
+@pytest.mark.parametrize("heals", [False, True])
+async def test_a_cut_of_the_worlds_network_is_a_fault_that_a_late_workload_meets(world, heals):
+    cluster = await start_cluster(world, **THREE)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(keep_a_workload, cluster)
+        await cut_briefly(cluster)
+        await trio.sleep(1)
+        world.net.isolate(PEER)
+        await trio.sleep(1)
+        if heals:
+            world.net.heal()
+        nursery.cancel_scope.cancel()

@@ -6,6 +6,8 @@ group has no majority.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
 from shardkv.tools.testkit.harness.fault_log import FaultLog
@@ -32,28 +34,22 @@ class LateWorkloadCheck:
         if self._first > 1 and (before := faults.steps[-2]).call in _REPAIR_CALLS and not before.end_ms:
             self._first -= 2  # a simulated kill and start can both come before a new task's first turn
         self._first_in_block: int | None = None
-        self._is_satisfied = bool(faults.workloads)  # an earlier workload meets the faults
 
-    def note_beginning(self, *, has_fault: bool) -> None:
+    def note_beginning(self, has_unlogged_fault: Callable[[], bool], *, has_fault: bool) -> None:
         """Note that the workload's start is over, and whether a fault is in force. Only the first call counts."""
         if self._first_in_block is None:
-            self._first_in_block = len(self._faults.steps)
-            self._is_satisfied |= has_fault
+            self._first_in_block, self._has_unlogged_fault = len(self._faults.steps), has_unlogged_fault
+            self._faults.has_workload_met_fault |= has_fault
 
-    def report(self, *, has_had_random_faults: bool) -> None:
+    def report(self) -> None:
         """At the workload's end, make it a mistake of the test if the workload has come too late for all faults."""
         log = self._faults
         faults = [index for index, step in enumerate(log.steps) if step.call in FAULT_CALLS]
         assert self._first_in_block is not None
-        if not faults:
+        log.has_workload_met_fault |= self._has_unlogged_fault() or any(one >= self._first_in_block for one in faults)
+        if not faults or (last := faults[-1]) < self._end_of_earlier_workload:
             return
-        last, culprit = faults[-1], log.callers.get(faults[-1])
-        if self._is_satisfied or last >= self._first_in_block:
-            log.callers_of_met_faults.add(culprit)
-            log.callers_of_met_faults.update(log.callers.get(one) for one in faults if one >= self._first_in_block)
-            return
-        if has_had_random_faults or last < self._end_of_earlier_workload:
-            return
+        culprit = log.callers.get(last)
         if last < self._first and not any(
             self._is_telling_repair(index, culprit) for index in range(self._first, self._first_in_block)
         ):
@@ -65,7 +61,7 @@ class LateWorkloadCheck:
         )
         # Whether one short workload falls between the faults of another task depends on the seed.
         unreported = iter([text])
-        log.checks.append(lambda: [] if culprit in log.callers_of_met_faults else list(unreported))
+        log.checks.append(lambda: [] if log.has_workload_met_fault else list(unreported))
 
     def _is_telling_repair(self, index: int, culprit: trio.lowlevel.Task | None) -> bool:
         # After `start_soon`, its caller causes the first fault before the workload's task gets a turn, so only the
