@@ -207,6 +207,22 @@ def test_an_open_connection_is_not_blamed_for_a_file_that_replaces_its_own() -> 
     crash_and_start(program)
 
 
+def test_an_attached_database_is_followed_through_a_rename() -> None:
+    async def program():
+        Path("old").mkdir()
+        sqlite3.connect("old/part").close()
+        db = sqlite3.connect("old/db", autocommit=True)
+        db.executescript("ATTACH 'old/part' AS part; PRAGMA part.journal_mode = WAL; PRAGMA part.synchronous = NORMAL")
+        db.execute("CREATE TABLE part.t (a)")
+        Path("old").rename("new")
+        os.sync()
+        db.execute("INSERT INTO part.t VALUES (1)")
+        await trio.sleep_forever()
+
+    with pytest.raises(NotSimulated, match="database new/part with synchronous = NORMAL"):
+        crash_and_start(program)
+
+
 def test_a_database_that_is_attached_under_a_used_name_is_checked() -> None:
     async def program():
         sqlite3.connect("part").close()
