@@ -141,7 +141,7 @@ test-tools: setup ## Install what the tests marked `system` use; the Debian pack
 	@$(call aside,services,-c $(PINS) $(SERVICES))
 
 test-system: test-tools ## Run the tests that need more of the machine, also the `long` ones
-	@$(call want,atheris,3.0) || echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
+	@PIP_ONLY_BINARY=atheris $(call want,atheris,3.0) || echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
 	@$(call want,distributed,2025.1) || echo "test-system: there is no Dask for this Python: no seeds run on it" >&2
 	@$(call aside,pyright,'pyright[nodejs]')
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
