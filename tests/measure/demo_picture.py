@@ -28,6 +28,8 @@ def on_a_terminal() -> tuple[int, str]:
     ours, its = pty.openpty()
     environment = {**os.environ, "COLUMNS": str(COLUMNS), "TERM": "xterm", "PYTHONIOENCODING": "utf-8"}
     environment["TMPDIR"] = "/tmp"  # the demo prints this path, and `make figures` sets it to one in the checkout
+    # The demo's hints give the command's whole path, unless the command is on the PATH.
+    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     demo = subprocess.Popen([sys.executable, "-m", "shardkv", *ARGUMENTS], stdout=its, env=environment)
     os.close(its)
     printed = b""

@@ -16,7 +16,8 @@ from tests.support.pages import ROOT, SAVED
 def main() -> None:
     """Run the test, and take the picture of its page."""
     chapter = (ROOT / "docs/testing/controllers.md").read_text(encoding="utf-8")
-    with tempfile.TemporaryDirectory() as name:
+    # `make figures` sets TMPDIR to a folder in the checkout, where pytest would put that path into the test's name.
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
         folder = Path(name)
         (folder / "test_credit.py").write_text(dict(SAVED.findall(chapter))["test_credit.py"])
         command = [sys.executable, "-m", "pytest", "-k", "[sim", "--basetemp=runs"]
