@@ -2,6 +2,7 @@
 
 import re
 from hashlib import sha256
+from itertools import product
 
 import pytest
 
@@ -95,3 +96,13 @@ def test_no_byte_of_a_token_in_a_binary_value_is_shown_wherever_it_is_cut(token,
 def test_a_key_that_is_too_long_to_be_kept_is_not_listed():
     assert keys_in_copy(bounded_copy(["a", "x" * (MAX_KEPT_BYTES - 5) + TOKEN])) == []
     assert keys_in_copy(bounded_copy("x" * (MAX_KEPT_BYTES - 5) + TOKEN)) == []
+
+
+def test_eight_digits_of_a_token_are_found_wherever_they_stand(monkeypatch) -> None:
+    monkeypatch.setenv("SHARDKV_TOKEN", token := sha256(b"a token").hexdigest())
+    hide = TokenRedactor([], "").hide
+    for start, before, after in product(range(len(token) - 7), range(11), (0, 1, 8)):
+        fragment = token[start : start + 8].upper()
+        if before or after or not fragment.isdecimal():  # a short number is never hidden
+            assert hide("f" * before + fragment + "f" * after) == "(hidden)"
+    assert hide(seven := f"0000{token[:7]}0000") == seven

@@ -27,6 +27,9 @@ _DIGITS_PATTERN = re.compile(
     r"\\u[0-9a-f]{4}|\\."  # steps over an escape, whose digits are no part of what follows it
     rf"|(?P<prefix>0x)?(?P<digits>[0-9a-fA-F]{{{SECRET_FRAGMENT_DIGITS},}})(?=(?P<cut> ?\.\.\.)?)"
 )
+_SAMPLE_DIGITS = 4
+_SAMPLE_PATTERN = re.compile(rf"(.{{{_SAMPLE_DIGITS}}}).{{,{SECRET_FRAGMENT_DIGITS + 1 - 2 * _SAMPLE_DIGITS}}}")
+"""Cuts digits into samples, which lie so close together that each fragment covers a whole one."""
 
 
 class TokenRedactor:
@@ -112,12 +115,19 @@ class _Secrets:
     def __init__(self, secrets: set[str]) -> None:
         self._whole = secrets
         # The tokens of a simulation repeat one byte, and so do many innocent numbers.
-        self._parts = {part for secret in secrets for part in _secret_fragments(secret) if len(set(part)) > 2}
+        parts = (part for secret in secrets for part in _fragments(secret, SECRET_FRAGMENT_DIGITS))
+        self._parts = {part for part in parts if len(set(part)) > 2}
+        self._samples = {sample for part in self._parts for sample in _fragments(part, _SAMPLE_DIGITS)}
 
     def found_in(self, digits: str) -> bool:
         """Return whether `digits` are a secret, or contain a fragment of one."""
-        return digits.lower() in self._whole or not self._parts.isdisjoint(_secret_fragments(digits))
+        if (digits := digits.lower()) in self._whole:
+            return True
+        # A log can have megabytes of digits, and to try each of their fragments is slow.
+        if not self._samples or self._samples.isdisjoint(_SAMPLE_PATTERN.findall(digits)):
+            return False
+        return not self._parts.isdisjoint(_fragments(digits, SECRET_FRAGMENT_DIGITS))
 
 
-def _secret_fragments(digits: str) -> Iterator[str]:
-    return (digits[at : at + SECRET_FRAGMENT_DIGITS].lower() for at in range(len(digits) - SECRET_FRAGMENT_DIGITS + 1))
+def _fragments(digits: str, length: int) -> Iterator[str]:
+    return (digits[at : at + length] for at in range(len(digits) - length + 1))
