@@ -77,6 +77,9 @@ def trial(tmp_path, monkeypatch):
         packages, folder = tmp_path / "site-packages", tmp_path / "tests"
         wanted = [pin, "--no-deps"] if pin in WITH_OUR_DEPENDENCIES else [pin]
         subprocess.run([*pip(), "install", "--quiet", "--no-compile", "--target", packages, *wanted], check=True)
+        if pin == "httpcore==0.17.3":  # its import sets `__module__` of a `Union`, which Python 3.14 has made an error
+            module = packages / "httpcore/__init__.py"
+            module.write_text(module.read_text().replace('setattr(__locals[__name], "__module__", "httpcore")', "pass"))
         monkeypatch.setenv("PYTHONPATH", str(packages), prepend=":")
         folder.mkdir()
         for file in (ROOT / "docs/examples/library/trial.py", Path(__file__).with_name("libraries.py")):
