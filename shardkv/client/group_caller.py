@@ -20,6 +20,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any, NamedTuple
@@ -578,7 +579,7 @@ class _HedgedRequest:
 
         It is `uncertain` if another one may have taken effect."""
         async with trio.open_nursery() as nursery:
-            self._wait(nursery, server, began, first.reply(self._request.until - trio.current_time()))
+            self._wait(nursery, server, began, partial(first.reply, self._request.until - trio.current_time()))
             attempt = await self._first_answer(nursery, server)
             nursery.cancel_scope.cancel()
         return attempt
@@ -586,13 +587,14 @@ class _HedgedRequest:
     def _send(self, nursery: trio.Nursery, server: str) -> None:
         if server not in self._holding:
             now = trio.current_time()
-            self._wait(nursery, server, now, self._caller.send(self._request, server, self._request.until - now))
+            send = partial(self._caller.send, self._request, server, self._request.until - now)
+            self._wait(nursery, server, now, send)
 
     def _is_moving(self) -> bool:
         is_moving = self._caller.is_moving
         return is_moving is not None and any(is_moving(server, self._caller.gid) for server in self._sent)
 
-    def _wait(self, nursery: trio.Nursery, server: str, began: float, reply: Awaitable[Any]) -> None:
+    def _wait(self, nursery: trio.Nursery, server: str, began: float, reply: Callable[[], Awaitable[Any]]) -> None:
         self._out += 1
         self._sent[server] = began
         # `is_moving` exists only on a network of connections. On one of messages, a page may be lost and is asked for
@@ -601,7 +603,8 @@ class _HedgedRequest:
             self._holding.add(server)
 
         async def wait() -> None:
-            self._ended.send_nowait((server, await self._caller.answer(self._request, server, began, reply)))
+            # The coroutine is made only here, because a simulated crash can end this task before its first turn.
+            self._ended.send_nowait((server, await self._caller.answer(self._request, server, began, reply())))
 
         nursery.start_soon(wait)
 

@@ -3,6 +3,7 @@ twice."""
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
@@ -21,7 +22,7 @@ from shardkv.client.group_caller import (
 from shardkv.errors import Maybe, NotANumber, Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.net.access import AcceptedTokens, Role, Token
-from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.net.base import ReplyPending, Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -29,6 +30,7 @@ from shardkv.tools.testkit.sim_cluster.network import NetConditions
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
 from shardkv.wire.codes import Code
 from shardkv.wire.protocol import Method
+from tests.support.hosts import run_world
 
 LOSSY = NetConditions(delay_s=(0.0001, 0.026), request_loss=0.1, reply_loss=0.1, silent=True)
 
@@ -197,6 +199,33 @@ def test_a_client_that_dies_with_a_late_request_does_nothing_more() -> None:
             nursery.cancel_scope.cancel()
 
     simulate(body)
+
+
+@pytest.mark.parametrize("request_number", [1, 2])
+def test_a_host_that_dies_as_it_repeats_a_request_leaves_no_call_unawaited(request_number, recwarn) -> None:
+    class LateServer:
+        async def call(self, *args, keep, **options):
+            if keep:
+                raise ReplyPending("late", trio.sleep)
+            await trio.sleep_forever()
+
+    async def main(world):
+        class KillBeforeFirstTurn(trio.abc.Instrument):
+            def before_task_step(self, task):
+                if task.name.endswith("._wait.<locals>.wait") and task not in waiting:
+                    waiting.add(task)
+                    if len(waiting) == request_number:
+                        host.kill()
+
+        waiting = set()
+        trio.lowlevel.add_instrument(KillBeforeFirstTurn())
+        host = world.host("a", _unavailable, GroupCaller(LateServer(), 1, ["late"], rng=Random(0)))
+        await trio.sleep(1)
+        assert len(waiting) >= request_number
+
+    run_world(main)
+    gc.collect()
+    assert [str(warning.message) for warning in recwarn] == []
 
 
 async def _unavailable(client: GroupCaller) -> None:
