@@ -31,7 +31,7 @@ from shardkv.tools.simulate.faults import FAULTS, draw_faults
 from shardkv.tools.simulate.ledger import Ledger, LedgerBroken
 from shardkv.tools.simulate.nemesis import SimFault, describe_cuts
 from shardkv.tools.simulate.parameters import draw_parameters
-from shardkv.tools.simulate.phases.drills import DrillContext
+from shardkv.tools.simulate.phases.drills import DrillContext, cancel_a_waiting_change, has_key_with_expected_value
 from shardkv.tools.simulate.phases.order import PHASES, Phase
 from shardkv.tools.simulate.run import (
     FAULT_PHASE_MIN_OPERATIONS,
@@ -369,6 +369,44 @@ def test_a_drill_moves_no_shard_to_a_group_that_a_dead_controller_has_begun_to_r
         cluster.group(target).resume()
         assert (await controller.read_state()).running is not None
         assert await scene.prepare_move() is None
+
+    simulate(body)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("late", ["none", "a running move", "a finished move", "a finished leave"])
+def test_the_drill_of_a_cancel_gives_way_to_a_change_that_is_posted_late(late: str) -> None:
+    class Overtaken(DrillContext):
+        async def prepare_move(self) -> tuple[int, int]:
+            move = await super().prepare_move()
+            assert move is not None
+            shard, target = move
+            other = self.cluster._controller().controller
+            if late == "a running move":
+                self.cluster.group(target).pause()
+                with trio.move_on_after(1.0):
+                    await other.move(1 - shard, 3 - target)
+                self.cluster.group(target).resume()
+                assert (await other.read_state()).running is not None
+            elif late == "a finished move":
+                await other.move(shard, target)
+            elif late == "a finished leave":
+                await other.leave([target])
+            return shard, target
+
+    async def body(world: SimWorld) -> None:
+        cluster = SimCluster(world, shards=2, service=False)
+        controller = cluster._controller().controller
+        await cluster._set_up(controller)
+        cluster.group(2).start()
+        await controller.join({2: cluster._servers(2)})
+        ledger = Ledger(exactly_once=True, strict=True)
+        scene = Overtaken(cluster, cluster._controller().controller, ledger, [1, 2], world.rng("drill"))
+        with trio.fail_after(60):
+            assert await cancel_a_waiting_change(scene) == (late == "none")
+            assert await has_key_with_expected_value(cluster, "drill")
+        assert (await controller.read_state()).running is None
+        assert all(group.peers.keys() == group.names.keys() for group in cluster._groups.values())
 
     simulate(body)
 

@@ -17,6 +17,7 @@ import trio
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.directory import server_names
+from shardkv.ctrler.records import ConfigState
 from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
@@ -100,18 +101,36 @@ async def send_corrupt_pages(context: DrillContext) -> bool:
     return True
 
 
+def _is_move_overtaken(state: ConfigState, mover: Controller, shard: int, target: int) -> bool:
+    """Return whether a change of another controller than `mover` runs, or has left no move of `shard` to `target` to
+    wait for. A request that got no answer during the faults may be posted at any time after them."""
+    if state.change is None or state.change.nonce.startswith(mover._nonce):
+        return False
+    return state.running is not None or target not in state.current.groups or state.current.shards[shard] == target
+
+
 async def cancel_a_waiting_change(context: DrillContext) -> bool:
     """Start a move to a group that is down, and cancel it from another controller, which the first one must notice.
-    Return False if no move is possible."""
+    Return False if no move is possible, or if a change that was requested during the faults comes first."""
     move = await context.prepare_move()
     if move is None:
         return False
     target, other = context.cluster.group(move[1]), context.cluster._controller().controller
     up = sorted(target.peers)
     target.crash()
+    is_overtaken = False
 
     async def cancel() -> None:
-        while (await other.read_state()).running is None:
+        nonlocal is_overtaken
+        while True:
+            state = await other.read_state()
+            is_overtaken = _is_move_overtaken(state, context.controller, *move)
+            if is_overtaken:
+                # A cancel would hit the other change. That may need the target even to end, so let both finish.
+                target.start(*up)
+                return
+            if state.running is not None:
+                break
             await trio.sleep(0.05)
         await trio.sleep(context.rng.uniform(0.0, 2.0))
         await other.cancel()
@@ -121,6 +140,8 @@ async def cancel_a_waiting_change(context: DrillContext) -> bool:
         with suppress(Refused):
             await context.controller.move(*move)
     assert await has_key_with_expected_value(context.cluster, "drill")
+    if is_overtaken:
+        return False
     target.start(*up)
     return True
 
