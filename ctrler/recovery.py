@@ -29,6 +29,7 @@ from shardkv.ctrler.rebuild import (
     require_feature_level_for_repair,
 )
 from shardkv.ctrler.records import ConfigState
+from shardkv.ctrler.refusals import NO_GROUP_LEFT_TEXT
 from shardkv.ctrler.repairs import CONFIG_NUMBER_MARGIN, REBUILD_KIND, RECOVERY_KIND, Repairs, raise_shard_version_floor
 from shardkv.ctrler.request_types import RecoveryOrder, RecoveryRequest
 from shardkv.ctrler.upgrade import raise_group_level
@@ -233,7 +234,7 @@ def _config_after_recovery(
     groups |= {gid: tuple(addresses) for gid, addresses in order.new_groups.items() if gid not in groups}
     eligible = sorted(order.new_groups or groups.keys() - repairs.lost)
     if not eligible:
-        raise Refused("no group is left to take the shards: name a new one with --to GID")
+        raise Refused(NO_GROUP_LEFT_TEXT)
     owners = _owners_after_recovery(current, lost, order, eligible)
     try:
         return ShardConfig(_config_num_after_recovery(current, order, repairs), owners, groups)

@@ -12,6 +12,8 @@ _WAS_CANCELLED_TEXT = "was cancelled"
 _NO_ANSWER_TEXT = "no answer from"
 CANCELLED_BEFORE_START_TEXT = f"it {_WAS_CANCELLED_TEXT} before it began"
 """The refusal of a change that was cancelled before it was posted."""
+NO_GROUP_LEFT_TEXT = "no group is left to take the shards: name a new one with --to GID"
+"""The refusal of a recovery that names no target, when all members are lost."""
 
 
 def format_cancelled_refusal(num: int, cause: str) -> str:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from shardkv.errors import Refused
 from shardkv.tools.recovery.recovery import EMPTY_SOURCE, NoMember, Recovery
 from shardkv.tools.simulate.duplicate_group import DuplicateGroupAccepted
 from shardkv.tools.simulate.nemesis import Nemesis
@@ -86,6 +87,48 @@ async def test_a_recovery_may_be_refused_only_for_the_group_that_has_just_left(r
     else:
         with pytest.raises(OperationBroken, match="group 3 is no member"):
             await operations._recover_lost_groups()
+
+
+def recover_group_2(monkeypatch, before_first_plan):
+    """Lose group 2, which has all shards, and recover it. Returns the gids of the members afterwards."""
+    real_plan, pending = Recovery.plan, [before_first_plan]
+
+    async def plan(recovery):
+        if pending:
+            await pending.pop()(recovery._client)
+        return await real_plan(recovery)
+
+    async def body(world):
+        nemesis = Nemesis(world, SimCluster(world), draw_parameters(1), [], [])
+        phase = ProceduresPhase(nemesis, Random(1))
+        with phase._stack, trio.fail_after(POST_FAULT_STEP_LIMIT_S):
+            await phase._set_up()
+            control = phase._deployment.controller_client()
+            for shard in (await control.query()).shards_of(1):
+                await control.move(shard, 2)
+            # The operator is never interrupted, and names the spare group only if it must.
+            monkeypatch.setattr(phase._rng, "random", lambda: 0.9)
+            monkeypatch.setattr(phase._rng, "choice", max)
+            await phase._lose_and_recover([2], renewed=False)
+            await phase._check_all_clients_work()
+            return sorted((await control.query()).groups)
+
+    monkeypatch.setattr(Recovery, "plan", plan)
+    return simulate(body, seed=1, tcp=True)
+
+
+@pytest.mark.medium
+def test_a_recovery_is_run_again_with_a_target_if_the_last_other_group_has_just_left(monkeypatch):
+    assert recover_group_2(monkeypatch, lambda control: control.leave([1])) == [1]
+
+
+@pytest.mark.medium
+def test_a_recovery_that_is_refused_for_lack_of_a_group_beside_a_live_member_is_found(monkeypatch):
+    async def refuse(control):
+        raise Refused("no group is left to take the shards: name a new one with --to GID")
+
+    with pytest.raises(OperationBroken, match="no group is left"):
+        recover_group_2(monkeypatch, refuse)
 
 
 class OneAnswer:

@@ -21,7 +21,7 @@ import trio
 from shardkv.client.router import ROUTING_REFRESH_INTERVAL_S, Routing
 from shardkv.ctrler import api
 from shardkv.ctrler.recovery import OtherRecovery
-from shardkv.ctrler.refusals import is_no_answer_refusal
+from shardkv.ctrler.refusals import NO_GROUP_LEFT_TEXT, is_no_answer_refusal
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.tools.recovery.copies import RecoverySource
 from shardkv.tools.recovery.recovery import NoMember, Recovery
@@ -304,9 +304,11 @@ class ProceduresPhase:
                 site.controller_client(), lost, copies, silence_s=0.1, wall_ms=partial(self._world._wall_ms, "operator")
             )
             with trio.move_on_after(rng.choice((rng.uniform(0, 1), 60.0))), suppress(Maybe, Unavailable):
+                targets: list[int] = []
                 try:
                     if (plan := await recovery.plan()) is not None:
-                        await recovery.carry_out(plan, site.addresses(to if not others or rng.random() < 0.5 else []))
+                        targets = to if not others or rng.random() < 0.5 else []
+                        await recovery.carry_out(plan, site.addresses(targets))
                         self._nemesis.record_event("operations: a group is recovered")
                 except OtherRecovery as other:  # right only if a lost group has joined or left meanwhile
                     if list(other.first.lost) == lost:
@@ -315,6 +317,9 @@ class ProceduresPhase:
                 except Refused as refusal:
                     if isinstance(refusal, NoMember):  # right only if that group's leave has ended meanwhile
                         is_right = refusal.gid not in self._lost_groups_in(await site.controller_client().routing())
+                    elif others and not targets and NO_GROUP_LEFT_TEXT in str(refusal):
+                        # Right only if the others have left meanwhile. The next run then names a group, as advised.
+                        is_right = (await site.controller_client().routing()).current.groups.keys() <= site.lost
                     else:  # match the text, which is all that an operator has too
                         is_right = any(words in str(refusal) for words in ("again", "does not answer"))
                     if not is_right:
