@@ -43,7 +43,7 @@ The core:
     leadership      how a leader replicates, commits, answers reads and hands over
     failover        replaces a leader whose process has died, without a timeout
     rollback        handles a peer that was restored from an old copy of its disk
-    pauses          what a peer believes about the group's time after a pause of its process
+    pauses          what a peer believes about the group's time after a pause or another absence
     window          how many bytes may be in flight to one peer
     invariants      what must always be true, as checks for tests and simulations
 

@@ -28,7 +28,8 @@ other effects:
    peer with a faster disk. If it takes longer than `storage_stall_s`, the node exits. A wait for space does not count.
 7. **The node may finish a save at once.** It then calls `saved()` before anything else. No other rule changes.
 8. **A peer that wakes from a pause doubts the group's time.** It ignores the time in heartbeats that may have waited for
-   it, drops such votes, and takes no entries until it has learnt the time again (`pauses`).
+   it, drops such votes, and takes no entries until it has learnt the time again (`pauses`). A peer that was down or
+   cut off takes none until then either, unless their time agrees with its own count.
 """
 
 from __future__ import annotations
@@ -232,6 +233,7 @@ class RaftCore:
             role.progress[peer].moved = now
         elif isinstance(role, Follower) and role.leader == peer:
             state.leader_heard = now
+            state.doubt.note_contact(now)
             state.reset_election_timer(max(now, role.idle_until))
 
     # --- messages ------------------------------------------------------------------------------------------------
@@ -323,14 +325,18 @@ class RaftCore:
         self, sender: PeerId, message: AppendEntries | Heartbeat | SnapshotChunk, now: float
     ) -> None:
         state, doubt = self.state, self.state.doubt
+        doubt.note_contact(now)
         match message:
             # Rule 8. The leader finds the loss with its next heartbeat.
             case AppendEntries() if doubt.time_is_guess:
                 state.mark("entries dropped after a pause")
                 follower.on_leader_contact(state, sender, now)
+            case AppendEntries() if doubt.must_hear_time_before(message.entries, state.guess_ms):
+                state.mark("entries dropped after an absence")
+                follower.on_leader_contact(state, sender, now)
             # Only the last chunk changes the log. The leader repeats a chunk on a timer, so if it were dropped, each
             # copy could arrive during another stall.
-            case SnapshotChunk(last=True) if doubt.time_is_guess:
+            case SnapshotChunk(last=True) if doubt.time_is_guess or doubt.may_have_miscounted(state.guess_ms()):
                 state.mark("last chunk held after a pause")
                 doubt.held_chunk = message
                 follower.on_leader_contact(state, sender, now)

@@ -10,7 +10,7 @@ A wall clock can be wrong, or jump. If the group followed it, one wrong clock co
   `MAX_SLEW_RATE`.
 * **Each peer extrapolates** from the time in the last heartbeat, with its own monotonic clock.
 * **A peer that was paused** ignores the times that have waited for it, and has only a guess until it hears a new one
-  (`shardkv.raftlog.pauses`).
+  (`shardkv.raftlog.pauses`). Like a peer that was down or cut off, it does not catch up on the log before that.
 * **Each peer stores** the time together with its own wall time (`StoredTime`), and again when they have moved apart.
   After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows. The
   exception is a wall clock that was far behind and has been corrected (`StoredTime.at`).

@@ -1,4 +1,4 @@
-"""What a peer believes about the group's time after a pause of its process (rule 8 of `shardkv.raftlog.core`).
+"""What a peer believes about the group's time after a pause or another absence (rule 8 of `shardkv.raftlog.core`).
 
 Heartbeats and votes carry the group's time (`shardkv.raftlog.group_clock`). Those that have waited in a socket during a
 pause are old, and nothing in them says so. No rule of Raft depends on this module: to Raft, a message that a woken peer
@@ -11,12 +11,19 @@ Until then it drops votes, but it still answers heartbeats, or a short stall cou
 takes no entries: if it took them and then crashed, it would restart with a complete log and a wrong estimate of the
 time, and an election would trust that estimate. A peer whose own count has run too far ahead must wait, because it
 cannot tell its own error from a message that has waited.
+
+A peer that was down or cut off may have miscounted the time too, and entries can reach it before the first heartbeat.
+So until that heartbeat it takes only entries whose time agrees with its own count, and installs no snapshot. It has no
+reason to distrust any message.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from shardkv.raftlog.group_clock import TIME_FRESH_FOR_S
 from shardkv.raftlog.messages import SnapshotChunk
+from shardkv.raftlog.types import Entry
 
 HARMLESS_LAG_MS = 200
 """A time has kept up with a peer's own count if it is at most this far behind. The last heartbeat that has waited is up
@@ -27,15 +34,19 @@ TURNS_AFTER_PAUSE = 4
 
 
 class PauseDoubt:
-    """One peer's doubt about the group's time. It begins when the peer wakes from a pause."""
+    """One peer's doubt about the group's time. It begins when the peer starts, wakes from a pause, or hears a leader
+    after a long silence."""
 
     def __init__(self, heartbeat_s: float) -> None:
         self._heartbeat_s = heartbeat_s
         self.time_is_guess = False
         """Whether this peer has not learnt the time since its last pause. It then takes no entries: an election
         distrusts the guess of a peer that is behind, and a short log, unlike this flag, survives a crash."""
+        self._was_away = False
+        """Whether a leader has reached this peer after its start or a long silence, but has not told it the time yet."""
+        self._last_contact = float("-inf")
         self.held_chunk: SnapshotChunk | None = None
-        """The last chunk of a snapshot, if it has arrived while the time was a guess."""
+        """The last chunk of a snapshot, if it has arrived while the time was in doubt."""
         self._awake_since = float("-inf")
         """When the last pause ended, plus the stalls just afterwards."""
         self._long_pause_left_s = 0.0
@@ -76,9 +87,32 @@ class PauseDoubt:
         if paused_s > TIME_FRESH_FOR_S:
             self._long_pause_left_s = self._heartbeat_s
 
+    def note_contact(self, now: float) -> None:
+        """Record that a leader's message, or a part of one, has arrived.
+
+        Only silence begins a doubt, not a lack of heartbeats. On a slow link they wait behind a long append, which would
+        then be dropped each time.
+        """
+        if now - self._last_contact > TIME_FRESH_FOR_S:
+            self._was_away = True
+        self._last_contact = now
+
+    def may_have_miscounted(self, own_count_ms: int) -> bool:
+        """Return whether this peer was down or cut off, and has not heard the time since. `own_count_ms` is 0 in a core
+        without clocks."""
+        return self._was_away and own_count_ms > 0
+
+    def must_hear_time_before(self, entries: Sequence[Entry], count_ms: Callable[[], int]) -> bool:
+        """Return whether this peer may have miscounted, and `entries` do not confirm its count. It must then drop them."""
+        if not self._was_away or not (own_count_ms := count_ms()):
+            return False
+        # No key depends on an entry without a time, such as the first one of a term.
+        newest_ms = max((entry.time_ms for entry in entries), default=0)
+        return newest_ms > 0 and abs(newest_ms - own_count_ms) > HARMLESS_LAG_MS
+
     def heard_leader(self) -> None:
         """End the doubt, because this peer has believed the time in a heartbeat."""
-        self.time_is_guess = False
+        self.time_is_guess = self._was_away = False
 
     def release_chunk(self) -> SnapshotChunk | None:
         """Return `held_chunk` and forget it, if the doubt has ended."""

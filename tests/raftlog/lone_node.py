@@ -164,7 +164,7 @@ class LoneNode:
             trouble=self.troubles.append,
         )
         self.state = self.node.core.state
-        self.ended = False
+        self.ended = self._has_sent_time = False
         spawn_system_task(self._run)
 
     async def _run(self):
@@ -228,6 +228,9 @@ class LoneNode:
 
     async def chunk(self, number, keys, whole=None, *, at=LogId(1, 9), name=7, value=b"v", **fields):  # noqa: B008
         """From peer 1. It is the last one if `whole` has all keys."""
+        if whole and not self._has_sent_time:  # without a heartbeat, the node would hold the chunk back
+            self._has_sent_time = True
+            self.node.deliver([Envelope(1, 0, Heartbeat(self.state.term, 0))])
         data = fields.pop("data", None) or dumps([hash_of(whole or ()), 0, [["rows", key, value] for key in keys]])
         chunk = SnapshotChunk(self.state.term, (name, at), self.members, number, bool(whole), data, zlib.crc32(data))
         await self.hear(1, replace(chunk, **fields))

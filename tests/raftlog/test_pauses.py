@@ -1,7 +1,10 @@
-"""What a core does after a pause of its process, and how it probes a peer that takes no entries."""
+"""What a core does after a pause or another absence, and how it probes a peer that takes no entries."""
+
+from dataclasses import replace
 
 import pytest
 
+from shardkv.raftlog.group_clock import TIME_FRESH_FOR_S
 from shardkv.raftlog.leadership import PROBE_BYTES_MAX
 from shardkv.raftlog.messages import (
     AppendEntries,
@@ -13,7 +16,7 @@ from shardkv.raftlog.messages import (
     VoteReply,
 )
 from shardkv.raftlog.state import EntriesWanted
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.types import Entry, EntryKind, LogId
 from tests.raftlog.lone_core import LoneCore, entry
 
 APPEND = AppendEntries(1, LogId(1, 2), (entry(1, 3),), 1, 0)
@@ -231,3 +234,58 @@ def test_a_probe_with_entries_from_the_disk_is_small_too(size, count):
     entries = tuple(entry(1, index, bytes(size)) for index in range(3, 12))
     lone.call("entries_read", EntriesWanted(2, 3), LogId(1, 2), entries)
     assert [append.entries for append in lone.sent(AppendEntries, 2)] == [entries[:count]]
+
+
+OWN_COUNT_MS = 50_000
+
+
+def returned_follower(absence):
+    """A follower that was down or cut off, and has counted the time by itself."""
+    lone = LoneCore(terms=[1]) if absence == "down" else follower()[0]
+    lone.state.guess_ms = lambda: OWN_COUNT_MS
+    if absence == "cut off":
+        run_for(lone, TIME_FRESH_FOR_S + 1)
+    assert not lone.state.doubt.time_is_guess
+    return lone
+
+
+def append_at(time_ms):
+    return replace(APPEND, entries=(Entry(LogId(1, 3), EntryKind.COMMAND, b"", time_ms),))
+
+
+@pytest.mark.parametrize("absence", ["down", "cut off"])
+@pytest.mark.parametrize("miscounted_ms", [-4000, 4000])
+def test_a_peer_that_was_away_stays_behind_until_it_has_heard_the_time(absence, miscounted_ms):
+    lone, append = returned_follower(absence), append_at(OWN_COUNT_MS - miscounted_ms)
+    for _ in range(2):
+        lone.hear(1, append)
+        assert lone.last == 2
+    lone.hear(1, Heartbeat(1, 0, time_ms=OWN_COUNT_MS - miscounted_ms))
+    lone.hear(1, append)
+    assert lone.last == 3
+
+
+@pytest.mark.parametrize("time_ms", [0, OWN_COUNT_MS - 50])
+def test_a_restarted_peer_needs_no_heartbeat_for_entries_that_do_not_contradict_its_count(time_ms):
+    lone = returned_follower("down")
+    lone.hear(1, append_at(time_ms))
+    assert lone.last == 3
+
+
+def test_an_append_that_keeps_heartbeats_waiting_on_a_slow_link_is_taken():
+    lone, _ = follower()
+    lone.state.guess_ms = lambda: OWN_COUNT_MS
+    for _ in range(80):
+        lone.wait(0.125)
+        lone.call("on_partial_message", 1)
+    lone.hear(1, append_at(OWN_COUNT_MS - 10_000))
+    assert lone.last == 3
+
+
+def test_a_restarted_peer_holds_back_the_last_chunk_of_a_snapshot_until_it_has_heard_the_time():
+    lone = returned_follower("down")
+    last = SnapshotChunk(1, (1, LogId(1, 9)), lone.state.membership, 0, True, b"", 0)
+    lone.hear(1, last)
+    assert not lone.got("snapshots")
+    lone.hear(1, Heartbeat(1, 0, time_ms=OWN_COUNT_MS))
+    assert [envelope.message for envelope in lone.got("snapshots")] == [last]

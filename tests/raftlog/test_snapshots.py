@@ -335,6 +335,8 @@ def test_who_leads_next_has_kept_the_log_for_a_peer_that_is_behind() -> None:
         behind.leader = next_one
         assert group.peers[next_one].node.core.state.log.base.index > 10
         world.net.rejoin(group.names[behind.late])
+        # The peer needs a heartbeat first. Until then the writers would fill the rest of the space for kept entries.
+        await trio.sleep(0.2)
         await behind.caught_up(5.0)
         assert "snapshot wanted" not in behind.marks(next_one)
 

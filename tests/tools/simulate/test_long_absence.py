@@ -123,3 +123,32 @@ def test_a_crash_just_after_a_pause_does_not_make_the_woken_peers_guesses_count(
         return 100 - await kv.ttl("lease") - (world.now() - written)
 
     assert Simulation(1, 200)(trial) < 0.5
+
+
+def test_a_key_loses_no_time_when_restarted_peers_get_entries_before_any_heartbeat():
+    """Two peers are down while the time runs slow. They return, and are most of the voters when the leader dies."""
+
+    async def trial(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=5, shards=1)
+        group, kv = cluster.group(1), cluster.client()
+        leader = await group.wait_leader()
+        *away, witness, _ = sorted(group.names.keys() - {leader})
+        await kv.put("lease", b"", ttl=1000)
+        await trio.sleep(1)
+        group.crash(*away)
+        world.wall_offsets_s[group.names[leader]] = -60.0
+        await trio.sleep(30)
+        await kv.put("lease", b"", ttl=100)
+        written = world.now()
+        await trio.sleep(0.1)
+        group.crash()
+        group.start(leader, *away)
+        await group.wait_leader()
+        await trio.sleep(0.04)
+        group.crash()
+        group.start(*away)
+        await trio.sleep(2)  # so that one of them is the first to campaign
+        group.start(witness)
+        return 100 - await kv.ttl("lease") - (world.now() - written)
+
+    assert Simulation(1, 200)(trial) < 0.5
