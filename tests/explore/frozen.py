@@ -19,7 +19,7 @@ TIMES = {
     "Node": "config",
     "CoreState": "config now leader_heard quiet_until election_deadline",
     "Durability": "in_flight_since",
-    "PauseDoubt": "_heartbeat_s _awake_since _long_pause_left_s",
+    "PauseDoubt": "_heartbeat_s _awake_since _long_pause_left_s _last_contact",
     "Follower": "idle_until asked_until",
     "Candidate": "ask_due",
     "Leader": "since next_heartbeat busy_at idle_until ask_due transfer_until context_sent",
