@@ -229,11 +229,13 @@ class RaftCore:
         state = self.state
         state.at(now)  # first, or the postponed timer would hide a pause of this process
         role = state.role
+        # In any role: one gap in a long message can start a pre-vote, and the rest of it must not count as silence.
+        if state.last_leader == (state.term, peer):
+            state.doubt.note_contact(now)
         if isinstance(role, Leader) and peer in role.progress:
             role.progress[peer].moved = now
         elif isinstance(role, Follower) and role.leader == peer:
             state.leader_heard = now
-            state.doubt.note_contact(now)
             state.reset_election_timer(max(now, role.idle_until))
 
     # --- messages ------------------------------------------------------------------------------------------------

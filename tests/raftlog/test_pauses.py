@@ -282,6 +282,18 @@ def test_an_append_that_keeps_heartbeats_waiting_on_a_slow_link_is_taken():
     assert lone.last == 3
 
 
+def test_a_long_append_is_taken_although_a_gap_in_it_has_started_a_pre_vote():
+    lone, _ = follower()
+    lone.state.guess_ms = lambda: OWN_COUNT_MS
+    lone.time_out()
+    assert lone.state.leader is None
+    for _ in range(80):
+        lone.wait(0.125)
+        lone.call("on_partial_message", 1)
+    lone.hear(1, append_at(OWN_COUNT_MS - 10_000))
+    assert lone.last == 3
+
+
 def test_a_restarted_peer_holds_back_the_last_chunk_of_a_snapshot_until_it_has_heard_the_time():
     lone = returned_follower("down")
     last = SnapshotChunk(1, (1, LogId(1, 9)), lone.state.membership, 0, True, b"", 0)
