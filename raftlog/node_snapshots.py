@@ -12,8 +12,10 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.raftlog.backlog import ApplyBacklog
+from shardkv.raftlog.group_clock import STORE_TIME_WITH_OTHER_COMMIT
 from shardkv.raftlog.journal_lines import SNAPSHOT_LAST_INDEX_LINE, SNAPSHOT_REPLACED_ENTRIES_LINE
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
+from shardkv.raftlog.node_time import NodeTime
 from shardkv.raftlog.snapshot import SendingNode, SnapshotId, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.storage import JournalRecord
 from shardkv.raftlog.types import LogId, Membership, PeerId
@@ -24,6 +26,7 @@ class _SnapshotNode(SendingNode, Protocol):
     """What `NodeSnapshots` uses of its node, beyond what the senders do."""
 
     log: Writer
+    time: NodeTime
     _backlog: ApplyBacklog
     _stopping: bool
     _ring: Callable[[], Any]
@@ -129,7 +132,11 @@ class NodeSnapshots:
         while entries wait to be applied. If the result is true, the caller must install it and then call
         `finish_install`."""
         node = self._node
-        return not (node.maintenance.compacting or node._backlog.entries) and node.core.begin_install(at)
+        if node.maintenance.compacting or node._backlog.entries or not node.core.begin_install(at):
+            return False
+        # An election trusts the time of a peer with a complete log, so that time must reach the disk first.
+        node.time.store(STORE_TIME_WITH_OTHER_COMMIT)
+        return True
 
     def finish_install(self, at: LogId, membership: Membership) -> None:
         """Make the Raft core and the state machine continue from the snapshot of position `at`, which is now

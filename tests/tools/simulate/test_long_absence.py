@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -145,6 +147,40 @@ def test_a_key_loses_no_time_when_restarted_peers_get_entries_before_any_heartbe
         group.start(leader, *away)
         await group.wait_leader()
         await trio.sleep(0.04)
+        group.crash()
+        group.start(*away)
+        await trio.sleep(2)  # so that one of them is the first to campaign
+        group.start(witness)
+        return 100 - await kv.ttl("lease") - (world.now() - written)
+
+    assert Simulation(1, 200)(trial) < 0.5
+
+
+def test_a_key_loses_no_time_when_peers_return_by_a_snapshot_and_crash_at_once():
+    async def trial(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=5, shards=1)
+        group, kv = cluster.group(1), cluster.client()
+        leader = await group.wait_leader()
+        *away, witness, _ = sorted(group.names.keys() - {leader})
+        await kv.put("lease", b"", ttl=1000)
+        await trio.sleep(1)
+        group.crash(*away)
+        world.wall_offsets_s[group.names[leader]] = -60.0
+        await trio.sleep(35)
+        for peer in group.peers.values():
+            peer.node.limits = replace(peer.node.limits, log_bytes=20_000, keep_bytes=10_000, flush_idle_s=0.02)
+        for _ in range(10):
+            await kv.put("fill", bytes(10_000))
+        await kv.put("lease", b"", ttl=100)
+        written = world.now()
+        await trio.sleep(1)
+        group.start(*away)
+        states = [group.peers[peer].node.core.state for peer in away]
+        last = group.peers[leader].node.core.state.log.last
+        with trio.fail_after(10):
+            await world._until(lambda: all(one.log.last == last and not one.installing for one in states), 0.002)
+        await trio.sleep(0.01)
+        assert all(one.snapshots_installed for one in states)
         group.crash()
         group.start(*away)
         await trio.sleep(2)  # so that one of them is the first to campaign
