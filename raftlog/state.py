@@ -511,8 +511,8 @@ class CoreState:
     """The incarnation of this peer. The node sets it once, before any input."""
 
     last_leader: tuple[int, PeerId] | None = None
-    """The term and id of the last leader that this peer has known since its start, perhaps itself. Only for the
-    journal."""
+    """The term and id of the last leader that this peer has known since its start, perhaps itself. It is for the
+    journal, and to recognize the parts of that leader's long messages."""
 
     def __init__(self, me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> None:
         hard = initial.hard
