@@ -45,6 +45,12 @@ class GroupTimeCheck:
         self._had_entry_at = dict.fromkeys(group.names, world.now())
         """For each peer, the true time of the last checked entry that it had at once."""
         self._nodes_at_last_entry: list[Node] = []
+        self._cut_off: set[int] = set()
+        """The peers that were cut off, and have had no checked entry since."""
+        self._led_at_s = world.now()
+        """The true time at which a leader was last seen."""
+        self._held_s = 0.0
+        """How far heartbeats that a cut has held may have set the time back when the current term began."""
         self._earliest_s, self._latest_s = -inf, inf
         """The group's time must lie between two lines with the slowest and the fastest rate, which begin at the
         last committed entry. These are their values at the true time 0."""
@@ -62,6 +68,10 @@ class GroupTimeCheck:
         while not await self._try_write():
             await self._world._until(lambda: self._leader() is not None, LOOK_EVERY_S)
 
+    def note_cut_off(self, peer: int) -> None:
+        """Record that a cut of the network holds the heartbeats for `peer`, which may get them when it ends."""
+        self._cut_off.add(peer)
+
     def _leader(self) -> Node | None:
         """Return the running leader with the highest term."""
         peers = [self._group.peers[peer] for peer in self._group.leaders()]
@@ -69,7 +79,11 @@ class GroupTimeCheck:
         return max(nodes, key=lambda node: node.core.state.term, default=None)
 
     def _leader_term(self) -> int:
-        return 0 if (node := self._leader()) is None else node.core.state.term
+        if (node := self._leader()) is None:
+            return 0
+        if node.core.state.term == self._term:
+            self._led_at_s = self._world.now()
+        return node.core.state.term
 
     async def _try_write(self) -> bool:
         if (node := self._leader()) is None:
@@ -87,6 +101,8 @@ class GroupTimeCheck:
             self._check(at.term, true_s, (time_ms - START_WALL_TIME_MS) / 1000)
             holders = [number for number, peer in self._group.peers.items() if peer.node.core.state.log.last >= at]
             self._had_entry_at.update(dict.fromkeys(holders, true_s))
+            self._cut_off.difference_update(holders)
+            self._led_at_s = true_s
             self._nodes_at_last_entry = [peer.node for peer in self._group.peers.values()]
         return is_committed
 
@@ -95,11 +111,13 @@ class GroupTimeCheck:
         allowed_s, miscounted_s = ROUNDING_S, 0.0
         if term > self._term:
             self._term, self._error_before_term_s, allowed_s = term, self.worst_error_s, self.allowed_s
-            miscounted_s = self._miscounted_s(true_s)
+            # Nothing tells a peer that a heartbeat has waited in the network. The last one is as old as the last leader.
+            self._held_s = min(true_s - self._led_at_s, TIME_FRESH_FOR_S) if self._cut_off else 0.0
+            miscounted_s = self._miscounted_s(true_s) + self._held_s
         where = f"in term {term} of group {self._group._gid}"
         error_s = group_s - true_s
         self.worst_error_s = max(self.worst_error_s, abs(error_s))
-        if self.clocks_are_right and abs(error_s) > self._error_before_term_s + self.allowed_s:
+        if self.clocks_are_right and max(error_s, -error_s - self._held_s) > self._error_before_term_s + self.allowed_s:
             raise GroupTimeBroken(f"{where} the time is off by {error_s:+.1f} s, although all clocks are right")
         slowest_s, fastest_s = group_s - true_s / FASTEST_RATE, group_s - true_s * FASTEST_RATE
         if (early_s := fastest_s - self._latest_s) > allowed_s:

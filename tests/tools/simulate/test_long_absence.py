@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
+from random import Random
 
 import pytest
 import trio
 
+from shardkv.raftlog.group_clock import GroupClock
 from shardkv.raftlog.messages import VoteReply
 from shardkv.raftlog.state import CoreState
 from shardkv.testing import Simulation, start_cluster
@@ -188,3 +191,32 @@ def test_a_key_loses_no_time_when_peers_return_by_a_snapshot_and_crash_at_once()
         return 100 - await kv.ttl("lease") - (world.now() - written)
 
     assert Simulation(1, 200)(trial) < 0.5
+
+
+@pytest.mark.parametrize(
+    ("was_cut_off", "error_s", "is_allowed"),
+    [(True, -1.5, True), (False, -1.5, False), (True, -4.5, False), (True, 1.0, False)],
+)
+def test_heartbeats_that_a_cut_has_held_may_only_leave_the_time_behind(monkeypatch, was_cut_off, error_s, is_allowed):
+    """The group is down for two seconds and then holds an election. The new leader begins with this error."""
+
+    def begin(clock, *args, **options):
+        clock._known = (clock.guess_ms() + 1000 * error_s, clock._clock())
+
+    async def body(world):
+        phase = LongAbsencePhase(world, Random(0))
+        group, check = phase.group, phase.check
+        check.clocks_are_right = True
+        group.start()
+        await check.write()
+        group.crash()
+        await trio.sleep(2)
+        if was_cut_off:
+            check.note_cut_off(0)
+        monkeypatch.setattr(GroupClock, "begin", begin)
+        group.start()
+        with nullcontext() if is_allowed else pytest.raises(GroupTimeBroken, match="is off by"):
+            await check.write()
+            await check.write()
+
+    simulate(body)

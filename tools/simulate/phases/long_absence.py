@@ -95,6 +95,7 @@ class LongAbsencePhase:
                 group.pause(peer)
             else:
                 self._world.net.isolate(group.names[peer], group.names.values())
+                self.check.note_cut_off(peer)
             self._away.add(peer)
             taken.append(peer)
         return taken
