@@ -13,6 +13,7 @@ import trio
 
 from shardkv.raftlog.group_clock import MAX_SLEW_RATE, TIME_FRESH_FOR_S
 from shardkv.raftlog.machine import encode_operations
+from shardkv.raftlog.net.tcp_link import CONNECT_TIMEOUT_S
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import LogId, Proposal
@@ -40,17 +41,19 @@ class GroupTimeCheck:
         net = world.net.conditions
         self.allowed_s = ERROR_PER_TERM_S + net.delay_s[1] + (net.reorder_s[1] if net.reorder else 0)
         self.worst_error_s = 0.0
-        """The largest difference from the true time so far, which means something only if the clocks are right."""
+        """The largest difference from the true time so far that held heartbeats do not explain. It means something only
+        if the clocks are right."""
         self._term, self._error_before_term_s = 0, 0.0
         self._had_entry_at = dict.fromkeys(group.names, world.now())
         """For each peer, the true time of the last checked entry that it had at once."""
         self._nodes_at_last_entry: list[Node] = []
-        self._cut_off: set[int] = set()
-        """The peers that were cut off, and have had no checked entry since."""
+        self._back_from_cut: set[int] = set()
+        """The peers whose cut has ended, and which have had no checked entry since."""
         self._led_at_s = world.now()
         """The true time at which a leader was last seen."""
         self._held_s = 0.0
-        """How far heartbeats that a cut has held may have set the time back when the current term began."""
+        """How far the time of the current term may be behind because a cut has held heartbeats."""
+        self._last_error_s = 0.0
         self._earliest_s, self._latest_s = -inf, inf
         """The group's time must lie between two lines with the slowest and the fastest rate, which begin at the
         last committed entry. These are their values at the true time 0."""
@@ -68,9 +71,10 @@ class GroupTimeCheck:
         while not await self._try_write():
             await self._world._until(lambda: self._leader() is not None, LOOK_EVERY_S)
 
-    def note_cut_off(self, peer: int) -> None:
-        """Record that a cut of the network holds the heartbeats for `peer`, which may get them when it ends."""
-        self._cut_off.add(peer)
+    def note_end_of_cut(self, peer: int) -> None:
+        """Record that `peer` can be reached again. It may now get heartbeats that have waited for a dial to succeed."""
+        if self._world.net._real:  # a network of messages drops them instead
+            self._back_from_cut.add(peer)
 
     def _leader(self) -> Node | None:
         """Return the running leader with the highest term."""
@@ -101,7 +105,7 @@ class GroupTimeCheck:
             self._check(at.term, true_s, (time_ms - START_WALL_TIME_MS) / 1000)
             holders = [number for number, peer in self._group.peers.items() if peer.node.core.state.log.last >= at]
             self._had_entry_at.update(dict.fromkeys(holders, true_s))
-            self._cut_off.difference_update(holders)
+            self._back_from_cut.difference_update(holders)
             self._led_at_s = true_s
             self._nodes_at_last_entry = [peer.node for peer in self._group.peers.values()]
         return is_committed
@@ -111,13 +115,15 @@ class GroupTimeCheck:
         allowed_s, miscounted_s = ROUNDING_S, 0.0
         if term > self._term:
             self._term, self._error_before_term_s, allowed_s = term, self.worst_error_s, self.allowed_s
-            # Nothing tells a peer that a heartbeat has waited in the network. The last one is as old as the last leader.
-            self._held_s = min(true_s - self._led_at_s, TIME_FRESH_FOR_S) if self._cut_off else 0.0
-            miscounted_s = self._miscounted_s(true_s) + self._held_s
+            # Nothing tells a peer that a heartbeat has waited. The last one is as old as the last leader.
+            held_s = min(true_s - self._led_at_s, CONNECT_TIMEOUT_S) if self._back_from_cut else 0.0
+            self._held_s = held_s + min(self._held_s, max(-self._last_error_s, 0))  # the time may not have caught up
+            miscounted_s = self._miscounted_s(true_s) + held_s
         where = f"in term {term} of group {self._group._gid}"
-        error_s = group_s - true_s
-        self.worst_error_s = max(self.worst_error_s, abs(error_s))
-        if self.clocks_are_right and max(error_s, -error_s - self._held_s) > self._error_before_term_s + self.allowed_s:
+        self._last_error_s = error_s = group_s - true_s
+        unexplained_s = max(error_s, -error_s - self._held_s)
+        self.worst_error_s = max(self.worst_error_s, unexplained_s)
+        if self.clocks_are_right and unexplained_s > self._error_before_term_s + self.allowed_s:
             raise GroupTimeBroken(f"{where} the time is off by {error_s:+.1f} s, although all clocks are right")
         slowest_s, fastest_s = group_s - true_s / FASTEST_RATE, group_s - true_s * FASTEST_RATE
         if (early_s := fastest_s - self._latest_s) > allowed_s:

@@ -194,14 +194,26 @@ def test_a_key_loses_no_time_when_peers_return_by_a_snapshot_and_crash_at_once()
 
 
 @pytest.mark.parametrize(
-    ("was_cut_off", "error_s", "is_allowed"),
-    [(True, -1.5, True), (False, -1.5, False), (True, -4.5, False), (True, 1.0, False)],
+    ("tcp", "was_cut_off", "errors_s", "is_allowed"),
+    [
+        (True, True, [-1.5], True),
+        (True, True, [-2.8], False),
+        (True, True, [1.0], False),
+        (True, False, [-1.5], False),
+        (False, True, [-1.5], False),
+        (True, True, [-1.5, 0.0], True),
+        (True, True, [-1.5, 2.5], False),
+    ],
 )
-def test_heartbeats_that_a_cut_has_held_may_only_leave_the_time_behind(monkeypatch, was_cut_off, error_s, is_allowed):
-    """The group is down for two seconds and then holds an election. The new leader begins with this error."""
+def test_heartbeats_that_a_cut_has_held_may_only_leave_the_time_behind(
+    monkeypatch, tcp, was_cut_off, errors_s, is_allowed
+):
+    """The group is down for two seconds and then holds an election. Each new leader adds the next error."""
+
+    errors = iter(errors_s)
 
     def begin(clock, *args, **options):
-        clock._known = (clock.guess_ms() + 1000 * error_s, clock._clock())
+        clock._known = (clock.guess_ms() + 1000 * next(errors), clock._clock())
 
     async def body(world):
         phase = LongAbsencePhase(world, Random(0))
@@ -209,14 +221,16 @@ def test_heartbeats_that_a_cut_has_held_may_only_leave_the_time_behind(monkeypat
         check.clocks_are_right = True
         group.start()
         await check.write()
-        group.crash()
-        await trio.sleep(2)
         if was_cut_off:
-            check.note_cut_off(0)
+            check.note_end_of_cut(0)
         monkeypatch.setattr(GroupClock, "begin", begin)
-        group.start()
         with nullcontext() if is_allowed else pytest.raises(GroupTimeBroken, match="is off by"):
-            await check.write()
-            await check.write()
+            for _ in errors_s:
+                group.crash()
+                await trio.sleep(2)
+                group.start()
+                for _ in range(3):  # so that the followers store the time
+                    await check.write()
+                    await trio.sleep(0.2)
 
-    simulate(body)
+    simulate(body, tcp=tcp)

@@ -95,7 +95,6 @@ class LongAbsencePhase:
                 group.pause(peer)
             else:
                 self._world.net.isolate(group.names[peer], group.names.values())
-                self.check.note_cut_off(peer)
             self._away.add(peer)
             taken.append(peer)
         return taken
@@ -103,6 +102,8 @@ class LongAbsencePhase:
     def _bring_back(self, peers: list[int]) -> None:
         for peer in peers:
             self._away.remove(peer)
+            if not self.group.peers[peer].host.paused:
+                self.check.note_end_of_cut(peer)
             self._world.net.rejoin(self.group.names[peer])
             for other in sorted(self._away):  # `rejoin` has also opened the links to those that are still away
                 if not self.group.peers[other].host.paused:
