@@ -15,8 +15,8 @@ Mark a test whose subject is the start, the command line or the process itself. 
   starts everything so. A forked pytest has the simulator, which a user's test of real peers never imports.
 * All forks have the same hash seed. To compare runs with different ones, set PYTHONHASHSEED, which makes the start
   real.
-* At `sys.exit(0)`, it joins its threads and calls its `atexit` functions, but does not finalize the objects that
-  remain. With any other exit code, it ends as a new process does.
+* At `sys.exit(0)`, and at pytest's exit code for failed tests, it joins its threads and calls its `atexit` functions,
+  but does not finalize the objects that remain. With any other exit code, it ends as a new process does.
 * Its `cmdline` and `environ` in /proc are those of the preloaded process.
 """
 

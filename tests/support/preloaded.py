@@ -37,7 +37,10 @@ MODULES = (
     *(f"shardkv.tools.inspect.{name}" for name in ("verbs", "cluster.remote", "queries.peer_info", "disk.verify")),
 )
 """What many programs need. A fork imports the rest itself."""
-PYTEST_MODULES = ("pytest", "_pytest.junitxml", "_pytest.logging", "_pytest.terminal", "execnet", "shardkv.testing")
+PYTEST_MODULES = (
+    *("pytest", "_pytest.junitxml", "_pytest.logging", "_pytest.terminal", "execnet", "shardkv.testing"),
+    *("pdb", "email.parser", "email.policy", "jinja2"),
+)
 """The same for pytest. No plugin is among them, because pytest must import those itself to rewrite their assertions."""
 
 
@@ -111,15 +114,15 @@ def run(request: ForkRequest) -> None:
         runpy.run_module(request.program, run_name="__main__", alter_sys=True)
 
 
-def end_without_teardown() -> None:
-    """Exit with 0 as Python does, but without clearing the modules, which would copy most of the shared pages."""
+def end_without_teardown(code: int) -> None:
+    """Exit as Python does, but without clearing the modules, which would copy most of the shared pages."""
     threading._shutdown()
     atexit._run_exitfuncs()
     with suppress(OSError, ValueError, AttributeError):  # a stream is broken, closed or None
         sys.stdout.flush()
         sys.stderr.flush()
-        os._exit(0)
-    sys.exit(0)  # Python's own end deals with that stream
+        os._exit(code)
+    sys.exit(code)  # Python's own end deals with that stream
 
 
 def main() -> None:
@@ -159,8 +162,9 @@ def main() -> None:
         run(request)
     except SystemExit as end:
         # A program that fails or is interrupted may leave a thread behind, and only the teardown trips over that.
-        if end.code == 0:
-            end_without_teardown()
+        # pytest's 1 only says that a test has failed.
+        if end.code == 0 or (is_for_pytest and end.code == 1):
+            end_without_teardown(end.code)
         raise
 
 
