@@ -20,11 +20,12 @@ from shardkv.tools.simulate.parameters import draw_parameters
 
 MAKE = """#!/bin/sh
 echo "$@" >>calls
+echo "$1 $(nice) $(cat /proc/self/autogroup 2>/dev/null)" >>priorities
 case " $FAILS " in *" $1 "*) exit 2 ;; esac
 if [ "$1" = "$LEAVES" ]; then setsid /bin/sleep 250 & echo $! >>pids; fi
 case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;; esac
 """
-PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
+PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n"}
 STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "smoke", "test-forking", "test-macos"}
 STEPS |= {"test", "test-medium", "test-processes", "test-virtual", "test-rest"}
 
@@ -150,6 +151,18 @@ def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
         ci.send_signal(signal.SIGTERM)
         ci.communicate()
     assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 8)
+
+
+@pytest.mark.medium
+@pytest.mark.linux("autogroups")
+def test_the_simulations_give_way_to_other_sessions_too(tmp_path: Path) -> None:
+    run(tmp_path)
+    priorities = {step: rest for step, *rest in map(str.split, lines(tmp_path / "priorities"))}
+    for step in ("test-virtual", "simulate"):
+        niceness, *autogroup = priorities[step]
+        assert niceness == "19"
+        if Path("/proc/self/autogroup").exists():
+            assert autogroup[1:] == ["nice", "19"] and autogroup[0] not in priorities["test-processes"]
 
 
 @pytest.mark.medium
