@@ -53,7 +53,8 @@ class GroupTimeCheck:
         """The true time at which a leader was last seen."""
         self._held_s = 0.0
         """How far the time of the current term may be behind because a cut has held heartbeats."""
-        self._last_error_s = 0.0
+        self._held_s_by_peer = dict.fromkeys(group.names, 0.0)
+        """For each peer, what `_held_s` was at the last checked entry that it had at once."""
         self._earliest_s, self._latest_s = -inf, inf
         """The group's time must lie between two lines with the slowest and the fastest rate, which begin at the
         last committed entry. These are their values at the true time 0."""
@@ -105,6 +106,7 @@ class GroupTimeCheck:
             self._check(at.term, true_s, (time_ms - START_WALL_TIME_MS) / 1000)
             holders = [number for number, peer in self._group.peers.items() if peer.node.core.state.log.last >= at]
             self._had_entry_at.update(dict.fromkeys(holders, true_s))
+            self._held_s_by_peer.update(dict.fromkeys(holders, self._held_s))
             self._back_from_cut.difference_update(holders)
             self._led_at_s = true_s
             self._nodes_at_last_entry = [peer.node for peer in self._group.peers.values()]
@@ -117,11 +119,13 @@ class GroupTimeCheck:
             self._term, self._error_before_term_s, allowed_s = term, self.worst_error_s, self.allowed_s
             # Nothing tells a peer that a heartbeat has waited. The last one is as old as the last leader.
             held_s = min(true_s - self._led_at_s, CONNECT_TIMEOUT_S) if self._back_from_cut else 0.0
-            self._held_s = held_s + min(self._held_s, max(-self._last_error_s, 0))  # the time may not have caught up
+            # The time may not have caught up, or a voter may have been away while it did.
+            self._held_s = held_s + max(self._held_s_by_peer.values())
             miscounted_s = self._miscounted_s(true_s) + held_s
         where = f"in term {term} of group {self._group._gid}"
-        self._last_error_s = error_s = group_s - true_s
+        error_s = group_s - true_s
         unexplained_s = max(error_s, -error_s - self._held_s)
+        self._held_s = min(self._held_s, max(-error_s, 0))  # within a term, a lag only shrinks
         self.worst_error_s = max(self.worst_error_s, unexplained_s)
         if self.clocks_are_right and unexplained_s > self._error_before_term_s + self.allowed_s:
             raise GroupTimeBroken(f"{where} the time is off by {error_s:+.1f} s, although all clocks are right")

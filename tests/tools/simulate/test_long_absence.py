@@ -234,3 +234,43 @@ def test_heartbeats_that_a_cut_has_held_may_only_leave_the_time_behind(
                     await trio.sleep(0.2)
 
     simulate(body, tcp=tcp)
+
+
+@pytest.mark.parametrize("later", ["an election with a peer that was away", "an election", "a drift"])
+def test_a_lag_is_excused_only_while_some_peer_may_still_have_it(monkeypatch, later):
+    """A term begins behind after a cut, and catches up. Later the time is behind once more."""
+
+    def fall_behind(clock, *args, **options):
+        clock._known = (clock._wall_ms() - 1500, clock._clock())
+
+    async def body(world):
+        phase = LongAbsencePhase(world, Random(0))
+        group, check = phase.group, phase.check
+        check.clocks_are_right = True
+
+        async def elect():
+            group.crash()
+            await trio.sleep(2)
+            group.start()
+            await check.write()
+            await trio.sleep(0.2)
+            await check.write()
+
+        group.start()
+        await check.write()
+        check.note_end_of_cut(0)
+        monkeypatch.setattr(GroupClock, "begin", fall_behind)
+        await elect()
+        if is_allowed := "away" in later:
+            group.pause(min(group.names.keys() - set(group.leaders())))
+        for _ in range(10):
+            await trio.sleep(2)
+            await check.write()
+        with nullcontext() if is_allowed else pytest.raises(GroupTimeBroken, match="is off by -1"):
+            if later == "a drift":
+                fall_behind(check._leader().time.group_clock)
+                await check.write()
+            else:
+                await elect()
+
+    simulate(body, tcp=True)
