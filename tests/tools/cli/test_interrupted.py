@@ -198,7 +198,10 @@ def ctrl_c_after(step, kinds):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_an_interrupted_command_says_what_goes_on_and_a_rerun_finishes_it(name):
+def test_an_interrupted_command_says_what_goes_on_and_a_rerun_finishes_it(name, monkeypatch):
+    if name == "token remove":
+        # It asks again until the peers' next poll. Each reply is a step, whose try has to wait for such a poll too.
+        monkeypatch.setattr("shardkv.tools.cluster.remote.tokens.ASK_AGAIN_S", 0.7)
     case = CASES[name]
     words = f"{name} {case.arguments}".split()
     for step in range(1, 300, case.stride):
