@@ -54,7 +54,7 @@ class GroupTimeCheck:
         self._held_s = 0.0
         """How far the time of the current term may be behind because a cut has held heartbeats."""
         self._held_s_by_peer = dict.fromkeys(group.names, 0.0)
-        """For each peer, what `_held_s` was at the last checked entry that it had at once."""
+        """For each peer, the largest `_held_s` since the last checked entry that it had at once."""
         self._earliest_s, self._latest_s = -inf, inf
         """The group's time must lie between two lines with the slowest and the fastest rate, which begin at the
         last committed entry. These are their values at the true time 0."""
@@ -115,7 +115,7 @@ class GroupTimeCheck:
     def _check(self, term: int, true_s: float, group_s: float) -> None:
         """Check the time `group_s` of a committed entry, which the leader of `term` proposed at `true_s`."""
         allowed_s, miscounted_s = ROUNDING_S, 0.0
-        if term > self._term:
+        if is_new_term := term > self._term:
             self._term, self._error_before_term_s, allowed_s = term, self.worst_error_s, self.allowed_s
             # Nothing tells a peer that a heartbeat has waited. The last one is as old as the last leader.
             held_s = min(true_s - self._led_at_s, CONNECT_TIMEOUT_S) if self._back_from_cut else 0.0
@@ -126,6 +126,8 @@ class GroupTimeCheck:
         error_s = group_s - true_s
         unexplained_s = max(error_s, -error_s - self._held_s)
         self._held_s = min(self._held_s, max(-error_s, 0))  # within a term, a lag only shrinks
+        if is_new_term:  # a peer may have heard this time, and have left before it got an entry
+            self._held_s_by_peer = {peer: max(own_s, self._held_s) for peer, own_s in self._held_s_by_peer.items()}
         self.worst_error_s = max(self.worst_error_s, unexplained_s)
         if self.clocks_are_right and unexplained_s > self._error_before_term_s + self.allowed_s:
             raise GroupTimeBroken(f"{where} the time is off by {error_s:+.1f} s, although all clocks are right")

@@ -236,8 +236,10 @@ def test_heartbeats_that_a_cut_has_held_may_only_leave_the_time_behind(
     simulate(body, tcp=tcp)
 
 
-@pytest.mark.parametrize("later", ["an election with a peer that was away", "an election", "a drift"])
-def test_a_lag_is_excused_only_while_some_peer_may_still_have_it(monkeypatch, later):
+@pytest.mark.parametrize(
+    ("paused", "later"), [("at once", "election"), ("later", "election"), (None, "election"), (None, "drift")]
+)
+def test_a_lag_is_excused_only_while_some_peer_may_still_have_it(monkeypatch, paused, later):
     """A term begins behind after a cut, and catches up. Later the time is behind once more."""
 
     def fall_behind(clock, *args, **options):
@@ -248,10 +250,17 @@ def test_a_lag_is_excused_only_while_some_peer_may_still_have_it(monkeypatch, la
         group, check = phase.group, phase.check
         check.clocks_are_right = True
 
-        async def elect():
+        def pause_a_follower():
+            group.pause(max(group.names.keys() - set(group.leaders())))
+
+        async def elect(*, pause=False):
             group.crash()
             await trio.sleep(2)
             group.start()
+            if pause:
+                await group.wait_leader()
+                await trio.sleep(0.1)
+                pause_a_follower()
             await check.write()
             await trio.sleep(0.2)
             await check.write()
@@ -260,14 +269,14 @@ def test_a_lag_is_excused_only_while_some_peer_may_still_have_it(monkeypatch, la
         await check.write()
         check.note_end_of_cut(0)
         monkeypatch.setattr(GroupClock, "begin", fall_behind)
-        await elect()
-        if is_allowed := "away" in later:
-            group.pause(min(group.names.keys() - set(group.leaders())))
+        await elect(pause=paused == "at once")
+        if paused == "later":
+            pause_a_follower()
         for _ in range(10):
             await trio.sleep(2)
             await check.write()
-        with nullcontext() if is_allowed else pytest.raises(GroupTimeBroken, match="is off by -1"):
-            if later == "a drift":
+        with nullcontext() if paused else pytest.raises(GroupTimeBroken, match="is off by -1"):
+            if later == "drift":
                 fall_behind(check._leader().time.group_clock)
                 await check.write()
             else:
