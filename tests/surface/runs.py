@@ -62,7 +62,7 @@ SLOW = ("bench", "chaos", "demo", "powercut", "simulate")
 
 def slow(run: Runner) -> None:
     """The commands of `SLOW`."""
-    run("simulate --seeds 2 --jobs 1 --json")
+    run("simulate --seeds 1 --first 264 --jobs 1 --json")  # a small world; the first seed is played twice
     run("demo --peers 3 --json")
     run("chaos --list --json")
     run("chaos --cycles 1 --faults kill --seed 1 --groups 1 --clients 2 --report report --json")
@@ -78,7 +78,7 @@ def slow(run: Runner) -> None:
         run(f"""powercut --check "sh -c '! grep -q saved || grep -q new file'" {write}""", "a state is wrong")
         run(f"powercut --check false {write}", "the check always fails")
     run("bench kv --operations put --clients 1 --rounds 1 --seconds 0.2 --json")
-    run("bench controllers --networks reliable --down nobody --rounds 1 --json")
+    run("bench controllers --networks reliable --down nobody --quick --rounds 1 --json")
     run("bench recovery --parts fail-over --trials 1 --json")
     small = replace(recovery.QUICK_PLAN, move_bytes=1 << 20, pause_bytes=(10_000,), measure_s=0.2)
     with patch.object(recovery, "QUICK_PLAN", small):
