@@ -73,7 +73,11 @@ async def test_every_kind_of_client_is_measured(tmp_path: Path) -> None:
 @pytest.mark.process
 @pytest.mark.skipif(not (shutil.which("etcd") and has_go_client()), reason=f"needs etcd-server, {DEBIAN_GO_PACKAGES}")
 @pytest.mark.timeout(900)  # on a new machine Go compiles etcd's client first
-async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
+async def test_etcd_is_measured_beside_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Most of this test is Go's compiler. It needs a third less time without inlining, and with fewer garbage
+    # collections. The standard library keeps its options, or it would be compiled too.
+    monkeypatch.setenv("GOFLAGS", "-gcflags=all=-l -gcflags=std=")
+    monkeypatch.setenv("GOGC", "400")
     points = (
         LoadPoint(Workload("put", 8)),
         LoadPoint(Workload("get", 8)),
