@@ -22,7 +22,8 @@ from shardkv.tools.demos import stories
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
-LIMIT_S = 90.0
+LIMIT_S = 240.0
+"""For a command that hangs. The longest sweeps take over a minute of CPU time on a slow machine."""
 SAVED = re.compile(r"Save it as `(\S+)`:\n\n```\w+\n(.*?)```", re.DOTALL)
 """A file that the reader makes."""
 PLAIN = re.compile(r"""shardkv(?: +(?:[\w@%+=:,./-]|'[^']*'|"[^"$`\\]*")+)*""")

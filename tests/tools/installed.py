@@ -21,7 +21,8 @@ import pytest
 from tests.tidy_rules import LINKED, PACKAGES
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-LIMIT_S = 100.0
+LIMIT_S = 240.0
+"""For a command that hangs. The longest sweeps take over a minute of CPU time on a slow machine."""
 ADDED = "added.json"
 MADE_ONCE = "made-once"
 WITHOUT_HYPOTHESIS = ("-p", "no:trio", "-p", "no:hypothesispytest")
