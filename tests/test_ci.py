@@ -154,6 +154,22 @@ def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
 
 
 @pytest.mark.medium
+def test_a_second_signal_does_not_end_the_clean_up(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "hangs")
+    with (
+        (tmp_path / "hangs").open("r+b", buffering=0) as hangs,
+        start(tmp_path, HANGS="test-virtual test-medium") as ci,
+    ):
+        assert hangs.read(1) + hangs.read(1) == b"\n\n"
+        # The clean-up calls `env` whenever it looks for processes, so the second signal comes in the middle of it.
+        (tmp_path / "env").write_text(f'#!/bin/sh\nkill {ci.pid}\nexec /usr/bin/env "$@"\n')
+        (tmp_path / "env").chmod(0o755)
+        ci.send_signal(signal.SIGTERM)
+        ci.communicate()
+    assert (ci.returncode, still_running(tmp_path)) == (143, [])
+
+
+@pytest.mark.medium
 @pytest.mark.linux("autogroups")
 def test_the_simulations_give_way_to_other_sessions_too(tmp_path: Path) -> None:
     run(tmp_path)
