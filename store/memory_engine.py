@@ -114,6 +114,8 @@ class MemoryDisk:
         self.tables = {name: MemoryTable() for name in tables}
         self.capacity_bytes = capacity_bytes
         self.last_txnid = 0
+        self.was_corrupted = False
+        """Whether `corrupt` was ever called on this disk, or on the one that it is a copy of."""
         # Open read transactions. Each commit gives them the old values of what it changes.
         self.readers: list[MemoryReadTxn] = []
 
@@ -126,12 +128,13 @@ class MemoryDisk:
         """Flip a bit of a stored record. Raises `KeyError` if there is none."""
         record = self.tables[table].records[key]
         self.tables[table].records[key] = record[:-1] + bytes([record[-1] ^ 1])
+        self.was_corrupted = True
 
     def copy(self) -> MemoryDisk:
         """Return a copy of the disk, as a crash at this moment would leave it."""
         twin = MemoryDisk((), self.capacity_bytes)
         twin.tables = {name: table.copy() for name, table in self.tables.items()}
-        twin.last_txnid = self.last_txnid
+        twin.last_txnid, twin.was_corrupted = self.last_txnid, self.was_corrupted
         return twin
 
 

@@ -11,6 +11,7 @@ from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.state import CoreState, Leader, Progress
 from shardkv.raftlog.storage import index_key
+from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
 from shardkv.tools.testkit.sim_cluster.invariants import InvariantMonitor
 from shardkv.tools.testkit.sim_cluster.world import SimWorld, simulate
@@ -40,6 +41,35 @@ def test_an_entry_that_counts_as_durable_is_on_the_disk(lost: int | None) -> Non
         simulate(body)
         return
     with pytest.RaisesGroup(pytest.RaisesExc(InvariantBroken, match="no such entry"), flatten_subgroups=True):
+        simulate(body)
+
+
+@pytest.mark.parametrize("harm", ["nothing", "a flipped bit", "a bug"])
+def test_only_a_log_that_was_corrupted_may_need_a_repair(harm: str) -> None:
+    """The repair works, and the leader sends the cut entries again, so no other check would notice the bug."""
+
+    async def body(world: SimWorld) -> None:
+        world._watch = InvariantMonitor()
+        group = SimGroup(world, 0, 3, KvMachine)
+        group.start()
+        leader = await group.wait_leader()
+        await trio.sleep(0.5)
+        follower = next(peer for peer in group.peers if peer != leader)
+        group.crash(follower)
+        place = group.names[follower], "log"
+        last = world._disks[place].tables["entries"].keys[-1]
+        if harm == "a flipped bit":
+            world._disks[place].corrupt("entries", last)
+            world._disks[place] = world._disks[place].copy()  # as after a rollback
+        elif harm == "a bug":
+            with MemoryEngine(world._disks[place]).write() as txn:
+                txn.delete("entries", last)
+        group.start(follower)
+
+    if harm != "a bug":
+        simulate(body)
+        return
+    with pytest.RaisesGroup(pytest.RaisesExc(InvariantBroken, match="nobody has corrupted"), flatten_subgroups=True):
         simulate(body)
 
 

@@ -161,9 +161,10 @@ class SimHardware(Hardware):
 
         def opened(renewed: str) -> tuple[MemoryEngine, InitialState]:
             state = MemoryEngine(disks[name, "state"])
-            return state, recover(
-                log, state, self.wall_ms(), renewed, config_after, alone, self._save_truncated_entries
-            )
+            initial = recover(log, state, self.wall_ms(), renewed, config_after, alone, self._save_truncated_entries)
+            if self._world._watch is not None:
+                self._world._watch.check_log_repairs(name, log.disk, initial.repaired)
+            return state, initial
 
         def renew() -> None:
             disks[name, "state"] = new_empty_state_database(machine)

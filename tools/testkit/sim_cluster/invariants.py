@@ -6,7 +6,7 @@ checked. Whenever a peer promises something in a message, the promise must alrea
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from random import Random
 from typing import Any
@@ -110,6 +110,12 @@ class InvariantMonitor:
         promises."""
         if gid in self.groups:
             self.groups[gid].forget(peer)
+
+    def check_log_repairs(self, host: str, log: MemoryDisk, repairs: Sequence[str]) -> None:
+        """Check that the start of `host` has made `repairs` only in a `log` that was corrupted on purpose. No crash may
+        damage a log, and the repair would hide the bug that did."""
+        if self.invariants and repairs and not log.was_corrupted:
+            raise InvariantBroken(f"{host} has repaired a log that nobody has corrupted: {repairs[0]}")
 
     def check_logs(self, gid: int, cores: list[RaftCore]) -> None:
         """Compare the whole logs of all running peers of a group, with each other and with their disks."""
