@@ -18,7 +18,7 @@ Others start groups or a small cluster of their own:
     live_move             a shard of many pages moves under writes, while leaders and controllers crash
     two_operators         two operators recover, add and remove a group at once
     member_race           two operators overlap, interrupt and repeat `peer add` and `peer remove`
-    peer_recovery         an old disk returns, voters crash while a peer heals, or files are deleted
+    peer_recovery         an old disk returns, peers crash during a repair or a snapshot, or files are deleted
     operator_procedures   an operator's procedures meet each other
     long_absence          peers are paused or cut off for minutes, and the group's time must stay right
 

@@ -5,10 +5,13 @@ Each drill has a group of its own. It raises `ProgressBroken` if a running major
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import trio
 
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.membership import admit_replacement
+from shardkv.raftlog.snapshot import INSTALL_INTENT_STEP, RESET_LOG_STEP, SWITCH_SLOT_STEP
 from shardkv.raftlog.types import VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.tools.common.cuts import links_between
@@ -132,14 +135,60 @@ async def _deleted_files_drill(drill_group: DrillGroup) -> None:
     assert stored == keys, f"acknowledged writes are lost after a rescue: {sorted({*keys} - {*stored})}"
 
 
+async def _crash_while_installing_drill(drill_group: DrillGroup) -> None:
+    """Check that a peer counts for a majority after it has crashed while it installed a snapshot, once after each of
+    the installation's three commits. Random crashes hit one of these moments only in one of hundreds of seeds."""
+    group = drill_group.group
+    _, (behind, *_) = await drill_group.leader_and_followers()
+    for step in (INSTALL_INTENT_STEP, SWITCH_SLOT_STEP, RESET_LOG_STEP):
+        async with drill_group.time_limit(30, f"a peer has not caught up after a crash at {step.name}"):
+            await _crash_and_compact_past(drill_group, behind)
+            await _start_and_crash_after(drill_group, behind, step.name)
+            group.start(behind)
+            await drill_group.world._until(lambda: behind in group.peers, 0.01)
+            await drill_group.wait_caught_up()
+    group.crash(*sorted(group.names.keys() - {behind})[: len(group.names) // 2])
+    async with drill_group.time_limit(20, "a majority has not served after a crash during an installation"):
+        await drill_group.kv.put("small", b"after")
+
+
+async def _crash_and_compact_past(drill_group: DrillGroup, behind: int) -> None:
+    """Crash the peer `behind`, and write until no other peer has the entries that it lacks."""
+    group = drill_group.group
+    last_index = group.peers[behind].node.core.state.log.last.index
+    group.crash(behind)
+    for peer in group.peers.values():
+        peer.node.limits = replace(peer.node.limits, log_bytes=1, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
+    while any(peer.node.core.state.sendable_after <= last_index for peer in group.peers.values()):
+        await drill_group.kv.put("small", b"meanwhile")
+        await trio.sleep(0.2)
+
+
+async def _start_and_crash_after(drill_group: DrillGroup, peer: int, step: str) -> None:
+    """Start `peer`, and return when it has been crashed right after a commit of `step`."""
+    group, world = drill_group.group, drill_group.world
+
+    def crash_after(committed: str) -> None:
+        if committed == step:
+            group.crash(peer)
+
+    # A real peer starts in a task of its own, and must not get its snapshot before the trap is set.
+    with world.cut(links_between([group.names[peer]], group.names.values())):
+        group.start(peer)
+        await world._until(lambda: peer in group.peers, 0.01)
+        group.peers[peer].log.trap = group.peers[peer].state.trap = crash_after
+    await world._until(lambda: peer not in group.peers, 0.05)
+
+
 DRILLS: dict[str, Drill] = {
     "voters crash while a peer heals": _crash_while_healing_drill,
     "the old disk returns after a failed replacement": _failed_disk_replacement_drill,
     "files of running peers are deleted": _deleted_files_drill,
+    "a peer crashes while it installs a snapshot": _crash_while_installing_drill,
 }
 DRILL_SEED_SHARE = 0.5
-"""The probability that a simulation includes a given drill, if that drill is possible in it. `_deleted_files_drill` is
-not drawn: it runs in each world over TCP that has no `ProceduresPhase`."""
+"""The probability that a simulation includes a given drill, if that drill is possible in it. `_deleted_files_drill` and
+`_crash_while_installing_drill` are not drawn: they run wherever they can, unless the world has a `ProceduresPhase`."""
 
 
 def choose_recovery_drills(params: SimParameters) -> list[str]:
@@ -150,12 +199,11 @@ def choose_recovery_drills(params: SimParameters) -> list[str]:
     """
 
     def is_chosen(what: str) -> bool:
-        if DRILLS[what] is not _crash_while_healing_drill and not params.tcp:
+        if DRILLS[what] in (_failed_disk_replacement_drill, _deleted_files_drill) and not params.tcp:
             return False  # only real peers check which disk a message comes from, and watch their files
-        if DRILLS[what] is _deleted_files_drill:
-            return not has_procedures_phase(
-                params
-            )  # that phase comes later, and its regression seeds would take another course
+        if DRILLS[what] in (_deleted_files_drill, _crash_while_installing_drill):
+            # That phase comes later, and its regression seeds would take another course.
+            return not has_procedures_phase(params)
         return sub_rng(params.seed, "trait", what).random() < DRILL_SEED_SHARE
 
     return list(filter(is_chosen, DRILLS))
