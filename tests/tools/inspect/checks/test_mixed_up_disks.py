@@ -74,6 +74,21 @@ def test_peers_of_two_clusters_are_told_apart(tmp_path: Path) -> None:
     PeerBuilder(1, LOG, 9, cluster=bytes(16)).write(tmp_path)
     (found,) = findings(tmp_path)["all together"]
     assert found.startswith("peers of 2 clusters are mixed: ") and "server-1-1 of cluster 00000000" in found
+    assert "incident  A fault in the cluster\n" in run(tmp_path)[1]
+
+
+@pytest.mark.parametrize("command", ["verdict", "verify"])
+@pytest.mark.parametrize(("is_local", "code"), [("true", 2), ("false", 1)])
+def test_two_whole_clusters_in_one_folder_are_no_fault(tmp_path: Path, command: str, is_local: str, code: int) -> None:
+    """pytest's `--basetemp` is such a folder. But the folders of a cluster's machines must be of one cluster."""
+    for peer, cluster in enumerate((bytes(16), bytes(range(16)))):
+        folder = tmp_path / f"run-{peer}"
+        folder.mkdir()
+        PeerBuilder(peer, LOG, 9, cluster=cluster).write(folder)
+        (folder / "cluster.toml").write_text(f'cluster = "{cluster.hex()}"\nlocal = {is_local}\n[groups]\n')
+    found, out, err = run(command, tmp_path)
+    assert (found, "are mixed" in out) == (code, code == 1)
+    assert (f"{tmp_path / 'run-0'} and {tmp_path / 'run-1'} are different clusters" in err) == (code == 2)
 
 
 def test_a_log_that_lost_its_last_entries_is_found(tmp_path: Path) -> None:
