@@ -11,7 +11,7 @@ from shardkv.places import parse_peer_name, peer_name
 from shardkv.raftlog.journal_lines import ElectionCause
 from shardkv.tools.common.words import join_words, pluralize
 from shardkv.tools.inspect.checks.disk_runs import replaced_and_removed_disk_logs
-from shardkv.tools.inspect.checks.findings import Finding, FindingKind
+from shardkv.tools.inspect.checks.findings import WHOLE_CLUSTER_PLACE, Finding, FindingKind
 from shardkv.tools.inspect.checks.incident import Incident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import ClassifiedDisks
 from shardkv.tools.inspect.checks.shard_check import CommittedConfig
@@ -53,12 +53,19 @@ def collect_incidents(
     stops = cluster_shutdowns(needed)
     for group in groups:
         if group.voters:
-            # Outages that cannot be dated look alike.
-            found += dict.fromkeys(find_outages(group, periods[group], stops, end_ms, state, clocks))
+            went_back = _went_back(group, findings)
+            outages = find_outages(group, periods[group], stops, end_ms, state, clocks, went_back=went_back)
+            found += dict.fromkeys(outages)  # those that cannot be dated look alike
             found += _disk_full_incidents(group)
             found += _isolated_leader_incidents(group, findings)
     found += correlated_crashes(groups)
     return rank_incidents(found)
+
+
+def _went_back(group: GroupJournals, findings: Sequence[Finding]) -> bool:
+    """Return whether so many voters' disks are old copies that the journals may lack a majority that has served."""
+    old = {name for finding in findings if finding.kind in ("rolled-back", "old-group") for name in finding.suspects}
+    return sum(log.label in old for log in group.voters) >= group.blocking_voters
 
 
 def _needed_periods(group: GroupJournals, known: CommittedConfig | None) -> Iterator[tuple[float, float]]:
@@ -95,9 +102,10 @@ def _fault_incident(finding: Finding, members: ClassifiedDisks) -> Incident:
         gid for gid, group in members.groups.items() if group.place == name or {*group.labels} & {*finding.suspects}
     }
     gids |= {parts[0] for parts in map(parse_peer_name, finding.suspects) if parts}
+    has_place = finding.place != WHOLE_CLUSTER_PLACE and (gids or finding.suspects)
     return Incident(
         "fault",
-        _FAULT_TITLES.get(finding.kind, "A fault in {}").format(name if gids or finding.suspects else "the cluster"),
+        _FAULT_TITLES.get(finding.kind, "A fault in {}").format(name if has_place else "the cluster"),
         f"{finding.text}.",
         tuple(sorted(gids)),
         finding.suspects,

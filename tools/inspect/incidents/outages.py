@@ -31,6 +31,7 @@ _ONGOING_OUTAGE_ADVICE = (
     "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down, and see "
     "`shardkv status` for those that are paused or cut off."
 )
+_OLD_COPIES_DOUBT = "The group's disks seem to be old copies, whose journals lack a time in which it may have served."
 
 
 def cluster_state(groups: Iterable[GroupJournals]) -> ClusterRunState:
@@ -49,11 +50,13 @@ def find_outages(
     end_ms: int,
     state: ClusterRunState,
     clocks: WallClocks,
+    *,
+    went_back: bool,
 ) -> Iterator[Incident]:
     """Yield the long outages outside of the cluster's `shutdowns`, and one that still lasts, however short it is.
 
     Only the periods in which the group was `needed` count. `end_ms` is the cluster's last sign of life, and
-    `clocks` are those of all groups.
+    `clocks` are those of all groups. `went_back` says that the group's disks are known to be old copies.
     """
     last_runs = [group.runs_of[log.label][-1] for log in group.voters]
     # The group may have elected a leader while the other groups were being read.
@@ -72,13 +75,13 @@ def find_outages(
         restart_ms = max((ms - MAX_LEADER_LOSS_DETECTION_MS for _, ms in pending if ms < inf), default=0)
         for since_ms, until_ms in spans:
             if not is_ongoing or until_ms <= restart_ms:
-                yield from _past_outage(group, gap, since_ms, until_ms, clocks)
+                yield from _past_outage(group, gap, since_ms, until_ms, clocks, went_back)
         first_stop_ms = min([gap.until_ms, *(stop_ms for stop_ms, _ in pending)])
         is_onset_proven = any(since_ms == gap.onset.time_ms for since_ms, _ in spans)
         if is_ongoing:
             yield _ongoing_outage(group, gap, last_runs, state, restart_ms)
         elif gap.end and not is_onset_proven and first_stop_ms - gap.last_seen_ms >= MIN_OUTAGE_MS:
-            yield from _past_outage(group, gap, None, int(first_stop_ms), clocks)
+            yield from _past_outage(group, gap, None, int(first_stop_ms), clocks, went_back)
 
 
 def _gap_spans_outside_shutdowns(shutdowns: Sequence[tuple[float, float]], gap: CommitGap) -> Iterator[tuple[int, int]]:
@@ -233,7 +236,7 @@ def _describe_cause(group: GroupJournals, pause: str, down: Sequence[PeerRun], e
 
 
 def _past_outage(
-    group: GroupJournals, gap: CommitGap, since_ms: int | None, until_ms: int, clocks: WallClocks
+    group: GroupJournals, gap: CommitGap, since_ms: int | None, until_ms: int, clocks: WallClocks, went_back: bool
 ) -> Iterator[Incident]:
     """Yield the outage that the journals show, or make probable, from `since_ms` to `until_ms`. Without `since_ms`, yield
     one with only an upper bound, if the voters crashed while no peer was left to record it."""
@@ -259,10 +262,10 @@ def _past_outage(
     if clocks.error_ms(start_ms, until_ms, may_be_group_time=not gap.end, counts_delays=False):
         cause += f"; a clock was set or is off, so the length may be wrong by about {format_duration(error_ms)}"
     longest_ms = (until_ms if ending else latest_ms or until_ms) - (began_ms or 0) + error_ms
-    if since_ms and until_ms - error_ms - since_ms < MIN_OUTAGE_MS:
+    if went_back or (since_ms and until_ms - error_ms - since_ms < MIN_OUTAGE_MS):
         lasted, since_ms = "perhaps down", None
         latest_ms = latest_ms or until_ms
-        doubt = "The error of the clocks may account for all of it."
+        doubt = _OLD_COPIES_DOUBT if went_back else "The error of the clocks may account for all of it."
     elif since_ms:
         until_ms -= error_ms
         lasted = f"{'probably ' * bool(doubt)}down for at least {format_duration(until_ms - since_ms)}"

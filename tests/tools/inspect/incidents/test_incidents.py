@@ -21,7 +21,7 @@ from shardkv.tools.cli.inspect import verdict_commands
 from shardkv.tools.common.failure import fail
 from shardkv.tools.demos.stories import simulate_story_to_disks
 from shardkv.tools.inspect.checks.disk_runs import process_runs_by_disk_path
-from shardkv.tools.inspect.checks.findings import InspectedPeer, Verdict
+from shardkv.tools.inspect.checks.findings import Finding, InspectedPeer, Verdict
 from shardkv.tools.inspect.checks.incident import Incident, MassWriteIncident, rank_incidents
 from shardkv.tools.inspect.checks.member_check import classify_disks
 from shardkv.tools.inspect.cluster.collect_facts import read_disk_facts
@@ -151,6 +151,22 @@ def test_an_outage_needs_evidence(tmp_path, name):
     assert [(one.title, bool(one.doubt)) for one in found] == (
         [(title, "was down for at least" not in title)] if title else []
     )
+
+
+@pytest.mark.parametrize("kind", ["rolled-back", "old-group"])
+@pytest.mark.parametrize(
+    ("old_disks", "title"), [(1, "down for at least 20.0 s, and up to 30.5 s"), (2, "perhaps down")]
+)
+def test_the_journals_of_a_group_that_went_back_in_time_prove_no_outage(tmp_path, kind, old_disks, title):
+    """They lack the time after the copy was made, in which the group may have served."""
+    scope = discover_peers([write_group(tmp_path, (), JOURNALS["the third has never reached the term"][0])])
+    disks = read_disk_facts(scope.places)
+    members = classify_disks(disks, scope)
+    faults = [Finding("fault", kind, str(disk.place), "", (disk.label,)) for disk in disks[:old_disks]]
+    incidents = collect_incidents(members, None, faults, process_runs_by_disk_path(disks, members, {}))
+    (outage,) = (one for one in incidents if one.kind == "outage")
+    assert outage.title == f"Group 1 was {title}"
+    assert ("old copies" in outage.doubt) == (outage.since_ms is None) == (old_disks == 2)
 
 
 @pytest.mark.medium
