@@ -31,7 +31,7 @@ _ONGOING_OUTAGE_ADVICE = (
     "If the verdict has a fault in this group, follow its advice. Otherwise start the peers that are down, and see "
     "`shardkv status` for those that are paused or cut off."
 )
-_OLD_COPIES_DOUBT = "The group's disks seem to be old copies, whose journals lack a time in which it may have served."
+_OLD_COPIES_DOUBT = "The group's disks seem to be old copies, so this may be a time that their journals lack."
 
 
 def cluster_state(groups: Iterable[GroupJournals]) -> ClusterRunState:
@@ -56,7 +56,7 @@ def find_outages(
     """Yield the long outages outside of the cluster's `shutdowns`, and one that still lasts, however short it is.
 
     Only the periods in which the group was `needed` count. `end_ms` is the cluster's last sign of life, and
-    `clocks` are those of all groups. `went_back` says that the group's disks are known to be old copies.
+    `clocks` are those of all groups. `went_back` says that the group's disks are or may be old copies.
     """
     last_runs = [group.runs_of[log.label][-1] for log in group.voters]
     # The group may have elected a leader while the other groups were being read.

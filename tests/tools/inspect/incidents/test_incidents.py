@@ -153,16 +153,16 @@ def test_an_outage_needs_evidence(tmp_path, name):
     )
 
 
-@pytest.mark.parametrize("kind", ["rolled-back", "old-group"])
+@pytest.mark.parametrize("fault", [("fault", "rolled-back"), ("fault", "old-group"), ("unchecked", "went-back")])
 @pytest.mark.parametrize(
     ("old_disks", "title"), [(1, "down for at least 20.0 s, and up to 30.5 s"), (2, "perhaps down")]
 )
-def test_the_journals_of_a_group_that_went_back_in_time_prove_no_outage(tmp_path, kind, old_disks, title):
+def test_the_journals_of_a_group_that_went_back_in_time_prove_no_outage(tmp_path, fault, old_disks, title):
     """They lack the time after the copy was made, in which the group may have served."""
     scope = discover_peers([write_group(tmp_path, (), JOURNALS["the third has never reached the term"][0])])
     disks = read_disk_facts(scope.places)
     members = classify_disks(disks, scope)
-    faults = [Finding("fault", kind, str(disk.place), "", (disk.label,)) for disk in disks[:old_disks]]
+    faults = [Finding(*fault, str(disk.place), "", (disk.label,)) for disk in disks[:old_disks]]
     incidents = collect_incidents(members, None, faults, process_runs_by_disk_path(disks, members, {}))
     (outage,) = (one for one in incidents if one.kind == "outage")
     assert outage.title == f"Group 1 was {title}"
