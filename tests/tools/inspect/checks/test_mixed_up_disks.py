@@ -88,7 +88,7 @@ def test_two_whole_clusters_in_one_folder_are_no_fault(tmp_path: Path, command: 
         (folder / "cluster.toml").write_text(f'cluster = "{cluster.hex()}"\nlocal = {is_local}\n[groups]\n')
     found, out, err = run(command, tmp_path)
     assert (found, "are mixed" in out) == (code, code == 1)
-    assert (f"{tmp_path / 'run-0'} and {tmp_path / 'run-1'} are different clusters" in err) == (code == 2)
+    assert (f"{tmp_path / 'run-0'} and {tmp_path / 'run-1'} each hold a whole cluster" in err) == (code == 2)
 
 
 def test_a_log_that_lost_its_last_entries_is_found(tmp_path: Path) -> None:
@@ -221,3 +221,17 @@ def test_a_clock_that_went_back_is_told(tmp_path: Path) -> None:
         ],
     )
     assert told == ["server-1-0: its clock went back by 24.0 h"]
+
+
+def test_clusters_with_one_id_are_taken_for_copies_only_if_each_is_named(tmp_path: Path) -> None:
+    """Simulated tests with the same seed have the same id, and pytest links to each test's folder."""
+    first, second = tmp_path / "run-0", tmp_path / "run-1"
+    first.mkdir()
+    for peer in range(3):
+        PeerBuilder(peer, LOG, 9, cluster=bytes(16)).write(first)
+    (first / "cluster.toml").write_text(f'cluster = "{bytes(16).hex()}"\n[groups]\n')
+    (tmp_path / "run-current").symlink_to(first)
+    assert run(tmp_path)[0] == run(first)[0] != 2
+    shutil.copytree(first, second)
+    assert run(tmp_path)[0] == 2
+    assert "are copies of one disk" in run(first, second)[1]
