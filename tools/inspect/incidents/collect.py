@@ -65,7 +65,7 @@ def collect_incidents(
 def _went_back(group: GroupJournals, findings: Sequence[Finding]) -> bool:
     """Return whether so many voters' disks are old copies that the journals may lack a majority that has served."""
     rollbacks = (one for one in findings if one.kind in ("rolled-back", "went-back", "old-group"))
-    # The finding about the whole cluster says only that the disks look like copies of running peers.
+    # The finding about the whole cluster is only a suspicion, which any copy of running peers can raise.
     old = {name for finding in rollbacks if finding.place != WHOLE_CLUSTER_PLACE for name in finding.suspects}
     return sum(log.label in old for log in group.voters) >= group.blocking_voters
 
