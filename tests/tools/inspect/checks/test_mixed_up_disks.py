@@ -231,7 +231,7 @@ def test_clusters_with_one_id_are_taken_for_copies_only_if_each_is_named(tmp_pat
         PeerBuilder(peer, LOG, 9, cluster=bytes(16)).write(first)
     (first / "cluster.toml").write_text(f'cluster = "{bytes(16).hex()}"\n[groups]\n')
     (tmp_path / "run-current").symlink_to(first)
-    assert run(tmp_path)[0] == run(first)[0] != 2
+    assert run(tmp_path)[0] == run(tmp_path, first)[0] == run(first)[0] != 2
     shutil.copytree(first, second)
     assert run(tmp_path)[0] == 2
     assert "are copies of one disk" in run(first, second)[1]
