@@ -25,7 +25,7 @@ from tests.measure.figures import markdown
 from tests.measure.questions import command, prepare, running
 from tests.tools.installed import has_commit, install_release, install_wheel
 
-LAST_RELEASE = "a1b6286"
+LAST_RELEASE = "178a126"
 FEWEST_ROUNDS = 6
 """Fewer ratios give no interval with 95% confidence."""
 WIDEST_INTERVAL = 1.03

@@ -10,8 +10,8 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-VERSION = "1.3.0"
-ARCHIVE = Path(__file__).with_name("programs-a1b6286.tar.xz")
+VERSION = "2.0.0"
+ARCHIVE = Path(__file__).with_name("programs-178a126.tar.xz")
 
 
 @cache

@@ -32,16 +32,7 @@ class Step(NamedTuple):
     new: str
 
 
-def copy_again(file: str) -> Step:
-    """The step of replacing an example by today's copy."""
-    path = f"docs/examples/{file}"
-    return Step(file, file, released_files()[path], (ROOT / path).read_text(encoding="utf-8"))
-
-
-STEPS = [
-    copy_again("save-output.sh"),
-    Step("python:3.13-slim", "kubernetes/Containerfile", "python:3.13-slim", "python:3.15-slim"),
-]
+STEPS: list[Step] = []
 """If you break an example on purpose, add the changelog's step here."""
 
 PYTEST = "-m pytest -p no:cacheprovider --basetemp data {file}"
@@ -59,6 +50,9 @@ COMMANDS = {
 
 LOSES_WRITES = "servers/redis_system.py"
 """Whether its one fault loses a write depends on the machine's speed, so a violation is a right verdict too."""
+
+FAILS = {"orders/test_orders.py": "the check fails after a power cut"}
+"""The examples that show a bug, and the words by which they report it."""
 
 PARTS = (
     "*/pyproject.toml",
@@ -79,6 +73,7 @@ RUN_BY = {
     "client/notes.py": f"{_CLIENT}::test_the_fastapi_application",
     "client/test_stock.py": f"{_CLIENT}::test_the_pytest_trio_test",
     "controllers/test_controller*.py": "tools/pytest_plugin/test_real_and_sim.py::test_the_example_passes",
+    "controllers/test_two_pauses.py": "tools/testkit/harness/test_pause_points.py::test_the_manual_stops_a_leader_twice",
     "counter/chaos.py": "tools/chaos/test_machine.py::test_the_example_passes_and_leaves_its_report",
     "counter/test_counter.py": _PROJECTS,
     "disk/list_log.py": "reference/test_bytes.py::test_the_example_lists_the_log_of_a_running_peer",
@@ -90,6 +85,7 @@ RUN_BY = {
     "test_it_passes_and_plays_alike_in_another_process",
     "note/test_note.py": "tools/testkit/world/test_in_process_check.py::"
     "test_the_example_of_a_note_needs_both_of_its_syncs",
+    "orders/test_orders.py": "test_readme.py::test_sqlite_loses_its_commit_without_the_setting_that_the_example_names",
     "recovery/test_*.py": "tools/testkit/audit/test_in_pytest.py::test_the_examples_pass_on_real_peers",
     "redis/*.py": "tools/cluster/test_redis_programs.py::test_the_examples",
     "save-output.sh": "tools/cluster/test_services.py::test_the_script_keeps_each_line_once",
@@ -158,9 +154,10 @@ def test_an_example_of_the_previous_release_passes(path: str, tmp_path: Path) ->
             (tmp_path / Path(other).name).write_text(text, encoding="utf-8")
     command = [sys.executable, *shlex.split(str(entry(COMMANDS, path)).format(file=example.name))]
     done = subprocess.run(command, cwd=tmp_path, env=os.environ | PYTEST_VARIABLES, capture_output=True, text=True)
-    has_passed = done.returncode == 0 and "passed" in done.stdout
+    code, words = (1, FAILS[path]) if path in FAILS else (0, "passed")
+    is_as_shown = done.returncode == code and words in done.stdout
     is_caught = path == LOSES_WRITES and done.returncode == 1 and json.loads(done.stdout)["verdict"] == "violation"
-    assert has_passed or is_caught, (
+    assert is_as_shown or is_caught, (
         f"{done.stdout}{done.stderr}\n"
         f"{path} of {VERSION} is broken. Repair that, or put the upgrade step into CHANGELOG.md and into STEPS."
     )
