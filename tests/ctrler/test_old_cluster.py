@@ -69,7 +69,7 @@ def test_all_groups_follow_the_controllers_also_one_that_was_down(level):
     async def main(world):
         old = await OldCluster(world, level).fill()
         await trio.sleep(3)
-        assert old.levels(0, 1, 2, 3) == {level}  # under controllers of the previous release
+        assert old.levels(0, 1, 2, 3) == {level}  # under controllers that raise no level
         old.group(2).crash()
         old.restart_controllers_with_this_version()
         await old.rises(0, 1, 3)

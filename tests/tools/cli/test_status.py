@@ -436,41 +436,37 @@ def test_a_paused_and_a_dead_peer_do_not_count():
     assert health.groups[1].survives() == 0 and not health.is_fine()
 
 
-def at_levels(levels, previous=()):
+def at_levels(levels):
     """Three controllers, group 1 with all shards, and group 2, which has not joined."""
     peers = FakePeers({0: [0, 1, 2], 1: [0, 1, 2], 2: [0]})
     peers.routing = Routing(config(1, 1, 1), None, {1: peers.routing.addresses[1]})
     for peer, said in peers.said.items():
-        said |= {"level": levels[peer[0]]} | ({"version": "1.3.0"} if peer in previous else {})
+        said["level"] = levels[peer[0]]
     return peers
 
 
 @pytest.mark.parametrize(
-    ("levels", "previous", "code", "words"),
+    ("levels", "words"),
     [
-        ((5, 5, 5), [(0, 0), (0, 2)], 0, "leads. These still run 1.3.0: server-0-0, server-0-2"),
         (
             (5, 5, 5),
-            [(0, 2), (1, 0)],
-            1,
-            "the cluster keeps the unsafe rules of level 5, and rises to 8 when its leader",
+            "the cluster keeps the unsafe rules of level 5, and rises to 8 when its leader server-0-0 can commit",
         ),
-        ((8, 7, 8), [(1, 0)], 0, "group 1 keeps the unsafe rules of level 7, and rises to 8 as soon as a peer with"),
-        ((8, 1, 8), [(0, 0)], 1, "its leader server-1-0 runs a version after 1.3.0 and can reach the controllers"),
+        ((8, 7, 8), "group 1 keeps the unsafe rules of level 7, and rises to 8 when its leader"),
+        ((8, 1, 8), "its leader server-1-0 can reach the controllers"),
     ],
 )
-def test_an_old_level_fails_unless_it_only_waits_for_the_previous_release(status, levels, previous, code, words):
-    peers = at_levels(levels, previous)
+def test_an_old_level_fails_and_names_the_leader_that_should_raise_it(status, levels, words):
+    peers = at_levels(levels)
     peers.nameless = [1]
     told = status(peers)
     assert "identity" not in told.text
-    assert (told.code, told.rows[0, 0]["unfinished"]) == (code, ["upgrade"] * code)
+    assert (told.code, told.rows[0, 0]["unfinished"]) == (1, ["upgrade"])
     assert words in told.text and f"level: {levels[0]}" in told.text and told.text.count("unsafe rules") == 1
 
 
-@pytest.mark.parametrize("previous", [[], [(0, 0)]])
-def test_an_old_level_is_blamed_on_the_change_that_runs(status, previous):
-    peers = at_levels((1, 1, 1), previous)
+def test_an_old_level_is_blamed_on_the_change_that_runs(status):
+    peers = at_levels((1, 1, 1))
     peers.routing = Routing(config(1, 1, 1), config(2, 1, 1), peers.routing.addresses)
     told = status(peers)
     assert told.code == 1 and "when change 2 has ended or is cancelled" in told.text

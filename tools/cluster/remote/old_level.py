@@ -9,16 +9,12 @@ from shardkv.raftlog import features
 from shardkv.raftlog.types import LOWEST_SERVED_LEVEL
 from shardkv.shell import command
 from shardkv.tools.cluster.remote.health import GroupHealth, Health
-from shardkv.tools.cluster.remote.peer_calls import group_feature_levels, running_peer_rows
+from shardkv.tools.cluster.remote.peer_calls import group_feature_levels
 from shardkv.tools.cluster.remote.unfinished import OperatorStep
-
-PREVIOUS_VERSION = "1.3.0"
-"""The release that may run beside this one. Its leaders raise no level unless they are asked to."""
 
 
 def old_level_steps(health: Health, folder: Path | None) -> list[OperatorStep]:
-    """Say what keeps the controllers, or else each group of the configuration, below the level. A step is due unless
-    it only waits for a rolling upgrade to go on."""
+    """Say what keeps the controllers, or else each group of the configuration, below the level."""
     levels = group_feature_levels(health.rows)
     members = sorted(health.routing.addresses) if health.routing else []
     low = [gid for gid in (0, *members) if levels.get(gid, LOWEST_SERVED_LEVEL) < LOWEST_SERVED_LEVEL]
@@ -27,10 +23,10 @@ def old_level_steps(health: Health, folder: Path | None) -> list[OperatorStep]:
 
 
 def _step(health: Health, group: GroupHealth, level: int, folder: Path | None) -> OperatorStep:
-    def step(why: str, commands: Sequence[str] = (), *, is_due: bool = True) -> OperatorStep:
+    def step(why: str, commands: Sequence[str] = ()) -> OperatorStep:
         who = f"group {group.gid}" if group.gid else "the cluster"
         text = f"{who} keeps the unsafe rules of level {level}, and rises to {LOWEST_SERVED_LEVEL} {why}"
-        return OperatorStep("upgrade", text, commands, is_due)
+        return OperatorStep("upgrade", text, commands)
 
     if group.leader is None:
         return step(f"when {'it has' if group.gid else 'its controllers have'} a leader")
@@ -40,12 +36,7 @@ def _step(health: Health, group: GroupHealth, level: int, folder: Path | None) -
             cancel = command("shardkv ctrl cancel", dir=folder)
             why += f"If it needs a group that is lost for good, run `{cancel}` before you recover that group. "
         return step(f"{why}See what the change waits for", [command("shardkv ctrl status", dir=folder)])
-    if group.leader["version"] == PREVIOUS_VERSION:
-        names = ", ".join(row["name"] for row in running_peer_rows(group.members) if row["version"] == PREVIOUS_VERSION)
-        return step(
-            f"as soon as a peer with the new version leads. These still run {PREVIOUS_VERSION}: {names}", is_due=False
-        )
-    why = f"when its leader {group.leader['name']} runs a version after {PREVIOUS_VERSION} and"
+    why = f"when its leader {group.leader['name']}"
     if not group.gid:  # `upgrade` would only wait for the same raise
         return step(f"{why} can commit an entry. Look at that peer's log")
     return step(
