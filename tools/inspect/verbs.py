@@ -84,7 +84,6 @@ VERBS = {
     "verify": QuerySpec("disk.verify:verify"),
     "shape": QuerySpec("disk.read_facts:read_log_shape"),
     "survey": QuerySpec("disk.read_facts:read_facts"),
-    "sketch": QuerySpec("queries.event_trace:log_sketch_rows"),
     "trace": QuerySpec("queries.event_trace:read_event_trace"),
     "traces": QuerySpec("queries.event_trace:read_event_traces", over_network=False),
     "get": QuerySpec("disk.stored_state:get"),

@@ -136,7 +136,7 @@ class RepairsRecorded(EntryEvent):
     number of the configuration before each one."""
 
     made: list[list[Any]]
-    after: list[int] = field(default_factory=list)
+    after: list[int]
 
 
 @dataclass(frozen=True)

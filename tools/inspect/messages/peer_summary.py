@@ -18,8 +18,7 @@ class PeerSummary:
 
     `without_state` says why state/ cannot be used; `applied` is zero then. `membership` are the voters as of `applied`,
     and `voters` those as of `base`, each as [peer, incarnation]. `intent` is a snapshot that is being installed. Only
-    the verb "heading" gives `shard_count`, only "trace" and "skim" give `shape`, and those two and "sketch" give
-    `voters`.
+    the verb "heading" gives `shard_count`, and only "trace" and "skim" give `shape` and `voters`.
     """
 
     name: str

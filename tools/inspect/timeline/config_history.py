@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import zip_longest
 
 from shardkv.ctrler.refusals import parse_cancel_cause
 from shardkv.tools.inspect.cluster.group_history import GroupHistory
@@ -68,14 +67,13 @@ def _mark_configs_made_by_repair(configs: Mapping[int, Configuration], controlle
     records = [entry for entry, _ in controllers.entry_events if isinstance(entry, RepairsRecorded)]
     # Each record lists all repairs. Only the latest counts, since an earlier one may list a repair that was never
     # posted.
-    latest = max(records, key=lambda record: (record.term, record.index), default=RepairsRecorded([]))
-    for (kind, num, text), after in zip_longest(latest.made, latest.after):
+    latest = max(records, key=lambda record: (record.term, record.index), default=RepairsRecorded([], []))
+    for (kind, num, text), after in zip(latest.made, latest.after, strict=True):
         if num in configs:  # a repair is recorded before its change is posted
             configs[num].repair = kind
             configs[num].note = escape_unprintable(text)
-            # The configuration before a rebuild was lost, whatever these controllers had. A peer of 1.3.0 does not
-            # send `after`.
-            if kind != REBUILD_KIND and after is not None:
+            # The configuration before a rebuild was lost, whatever these controllers had.
+            if kind != REBUILD_KIND:
                 configs[num].previous = after
 
 
