@@ -54,7 +54,7 @@ class Follower:
     asked_until: float = float("-inf")
     """The time until which this follower waits for the heartbeat that it has requested from its idle leader."""
     needed: bool | None = None
-    """The `Heartbeat.needed` of this leader's last heartbeat, or None if the leader has not sent that flag."""
+    """The `Heartbeat.needed` of this leader's last heartbeat, or None before its first one."""
 
 
 @dataclass(slots=True)
