@@ -141,10 +141,11 @@ class ServerHandshake:
         body = await _next_frame(stream, deframer)
         if body is None:
             return None
-        role, protocol, signs = Role.PEER if self.access is None else Role.NOBODY, PROTOCOL_VERSION_RANGE[1], False
+        role = Role.PEER if self.access is None else Role.NOBODY
+        protocol = PROTOCOL_VERSION_RANGE[1]
         try:
             hello = decode_hello(body)
-            protocol, signs = hello.protocol, hello.signs
+            protocol = hello.protocol
             if self.access is not None and (found := self.access.find(hello.token)) is not None:
                 pending.set_token(hello.token)
                 # Peers may know each other by other addresses than their own, and have no token to put a prefix on.
@@ -162,7 +163,7 @@ class ServerHandshake:
             answer, reason = self.answer(hello, role)
         except NoCommonVersion as error:
             answer, reason = HandshakeStatus.WRONG_PROTOCOL, str(error)
-        welcome = Welcome(answer, reason, self.cluster, limits=self.limits.frames_of(role), signs=signs)
+        welcome = Welcome(answer, reason, self.cluster, limits=self.limits.frames_of(role))
         await stream.send_all((welcome if role else Welcome(answer, reason)).encode(protocol))
         if answer is HandshakeStatus.WELCOME:
             return hello, role

@@ -11,12 +11,15 @@ from typing import Any
 import pytest
 import trio
 
+from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.messages import Envelope, Heartbeat
 from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.frames import (
     DEFAULT_FRAME_LIMITS,
+    MAGIC,
+    PROTOCOL_VERSION_RANGE,
     ConnectionKind,
     Hello,
     Welcome,
@@ -69,13 +72,17 @@ async def sending(told: list[Any]) -> AsyncIterator[TcpTransport]:
         nursery.cancel_scope.cancel()
 
 
-def test_signs_are_agreed_in_the_handshake() -> None:
+def test_signs_are_asked_for_in_the_handshake() -> None:
     for signs in (False, True):
         for address in ("", "host:1"):
             hello = Hello(ConnectionKind.PEER, CLUSTER, GID, address=address, signs=signs)
             assert decode_hello(hello.encode()[4:]) == hello
-        welcome = decode_welcome(Welcome(signs=signs).encode()[4:])
-        assert welcome.signs == signs and welcome.limits is DEFAULT_FRAME_LIMITS
+
+
+def test_the_answer_of_the_previous_release_may_end_with_a_flag_for_signs() -> None:
+    row = [MAGIC, PROTOCOL_VERSION_RANGE[1], 0, "", CLUSTER, b"", b"", list(DEFAULT_FRAME_LIMITS), True]
+    welcome = decode_welcome(dumps(row))
+    assert welcome == Welcome(cluster=CLUSTER) and welcome.limits is DEFAULT_FRAME_LIMITS
 
 
 @pytest.mark.parametrize("kind", ConnectionKind)
@@ -85,7 +92,7 @@ async def test_only_a_caller_that_has_asked_gets_signs(
 ) -> None:
     await trio.sleep(1)
     world.net.conditions = LinkConditions(bytes_per_s=10_000)
-    stream, welcome = await dial(ADDRESS, Hello(kind, CLUSTER, GID, 0, 1, 1, signs=signs), TOKEN)
+    stream, _ = await dial(ADDRESS, Hello(kind, CLUSTER, GID, 0, 1, 1, signs=signs), TOKEN)
     items = (
         [encode_message_bytes(BEAT)] * 2000 if kind is ConnectionKind.PEER else [encode_request(1, 1, [bytes(20_000)])]
     )
@@ -94,7 +101,7 @@ async def test_only_a_caller_that_has_asked_gets_signs(
         await stream.send_all(encode_batch(items)[0])
         with trio.move_on_after(10):
             got = await stream.receive_some()
-    assert welcome.signs == bool(got) == signs
+    assert bool(got) == signs
 
 
 async def test_a_silent_peer_is_dialled_again_and_does_not_count_as_unreachable(
