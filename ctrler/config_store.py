@@ -26,7 +26,7 @@ Each record also has a row in `shardkv.ctrler.record_table`.
 * A change writes its records in this order: `next`, `config/<num>`, `request/...`, `current`, `cleaned`. A crash can
   interrupt it anywhere. Each step may be repeated.
 * `given-up/<num>` exists only if there are such shards. It only grows, and is written before `config/<num>`, so
-  whoever sends a KEEP for one of them knows that a floor must go first. Releases before 2.0.0 ignore it.
+  whoever sends a KEEP for one of them knows that a floor must go first.
 
 **The rule**: the controllers need nothing but a linearizable get and a put by version (`ConfigStore`). So a kvsrv, a
 kvraft of any size, or another store can keep the configuration.

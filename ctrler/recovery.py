@@ -72,9 +72,9 @@ class OtherRecovery(Refused):
 async def recorded_recoveries(controller: Controller) -> list[RecordedRecovery]:
     """Return the stored requests for recoveries, each with its progress.
 
-    Cancelled requests are left out. So is a request whose groups were recovered instead by `shardkv recover` of an
-    earlier release, which stores no request. The caller must have read the controllers' store just before, so that this
-    peer's copy of it is up to date.
+    Cancelled requests are left out. So is a request whose groups were recovered instead by a command that stored no
+    request, because it began below the level that stores them. The caller must have read the controllers' store just
+    before, so that this peer's copy of it is up to date.
     """
     if not (requests := controller.repairs().asked):
         return []

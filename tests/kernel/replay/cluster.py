@@ -70,12 +70,8 @@ class Cluster(ExitStack):
         for name in names:
             self._peers.pop(name).close()
 
-    def command(self, *words: object, python: str = sys.executable) -> str:
-        return run(python, *SHARDKV, *words, "--connect", CONTROLLERS, "--deadline", LIMIT_S / 2)
-
-    def revoke(self, name: str) -> None:
-        """Revoke a token with the peers' own release. Ours would wait for a confirmation that those of 1.3.0 lack."""
-        self.command("token", "remove", name, python=self._python)
+    def command(self, *words: object) -> str:
+        return run(sys.executable, *SHARDKV, *words, "--connect", CONTROLLERS, "--deadline", LIMIT_S / 2)
 
     def configuration(self) -> int:
         """Return the number of the configuration that is in force, or 0."""

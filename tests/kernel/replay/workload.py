@@ -135,7 +135,7 @@ class Workload:
     def _revoke_token(self) -> None:
         self._step("revoked token")
         self._note(valid_tokens=("shop",), stored_tokens=("shop",))  # for now, a peer may accept the other or not
-        self._cluster.revoke("former")
+        self._cluster.command("token", "remove", "former")
         self._note(revoked_tokens=("former",))
         self._wait_for_shard_peers("former", accepted=False)
 

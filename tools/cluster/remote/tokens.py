@@ -120,7 +120,7 @@ async def revoke_token(cluster: RunningCluster, name: str, deadline_s: float) ->
     unasked = {row["name"] for row in rows} - waiting.keys()
     why = (
         f"No confirmation came within {deadline_s:g} s. A peer asks the controllers every {TOKEN_POLL_INTERVAL_S:g} s: "
-        "check that it runs this release and can reach them"
+        "check that it can reach them"
     )
     try:
         with trio.move_on_after(deadline_s):
