@@ -246,8 +246,8 @@ def _checked_recover_args(args: list[Any]) -> list[Any]:
 def _checked_standing_args(args: list[Any]) -> list[Any]:
     """Check STANDING's arguments, and return the fields of `GetStanding`. Drop the addresses of a controller.
 
-    Wrong arguments raise `Refused`, not `CodecError`. A `CodecError` would become the reply BAD_REQUEST, from which
-    peers of 1.3.0 conclude that the controllers lack this method.
+    Wrong arguments raise `Refused`, not `CodecError`. The released reply to them is REFUSED, and a `CodecError` would
+    change it to BAD_REQUEST.
     """
     try:
         gid, names = checked_array(args, 2)
