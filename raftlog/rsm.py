@@ -147,7 +147,8 @@ class Rsm:
         self.on_state_hash: Callable[[LogId, bytes], None] | None = None
         """Called with the position and the state's hash wherever peers compare them (`shardkv.raftlog.integrity`)."""
         self.on_applied: Callable[[], None] | None = None
-        """Called after each entry is applied. A test's audit of a restart uses it to wait for the end of the replay."""
+        """Called after each entry is applied, and after `reopen`. A test's audit of a restart uses it to wait for the
+        end of the replay."""
         self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
         """A hook that keeps a record of each flush, called inside its transaction on the writer's thread. It gets the
         state before the flush, the entries applied since, their effects, and the function that writes these, which it
@@ -307,6 +308,8 @@ class Rsm:
         self.flushing = None
         self.background_due = True
         self._open()
+        if self.on_applied is not None:
+            self.on_applied()
         for index in sorted(i for i in self.waiters if i <= self.applied.index):
             for done in self.waiters.pop(index).done:
                 done(Unknown("a snapshot replaced this part of the log"))

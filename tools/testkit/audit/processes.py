@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -23,11 +23,22 @@ from shardkv.store.directory import has_owner
 from shardkv.store.engine import Engine, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.processes import LockHeld, is_locked, take_lock
-from shardkv.tools.testkit.audit.results import AuditResults, LiveCheck, RestartResult
+from shardkv.tools.testkit.audit.results import (
+    OPEN_CHECKS_POLL_S,
+    OPEN_CHECKS_TIMEOUT_S,
+    AuditMessage,
+    AuditResults,
+    CheckProgress,
+    LiveCheck,
+    RestartResult,
+)
 
 AUDIT_RESULTS_FILE = f"{RUN_FOLDER}/audit"
 AUDIT_MODULE = "shardkv.tools.testkit.audit.restart"
 """The module that a peer imports only if its start is audited."""
+_MESSAGE_TYPES: dict[str, Callable[..., AuditMessage]] = {
+    kind.__name__: kind for kind in (RestartResult, LiveCheck, CheckProgress)
+}
 
 
 class AuditFile:
@@ -64,9 +75,22 @@ class AuditFile:
             for line in lines:
                 self._read_bytes += len(line) + 1
                 with suppress(ValueError):  # a full disk has cut the line
-                    fields = json.loads(line)
-                    self._results.add(LiveCheck(**fields) if isinstance(fields, dict) else RestartResult(*fields))
+                    self._add_line(line)
         return self._results
+
+    def _add_line(self, line: bytes) -> None:
+        match json.loads(line):
+            # A peer of an older release writes other lines, which are left out.
+            case [str(kind), list(fields)] if kind in _MESSAGE_TYPES:
+                self._results.add(_MESSAGE_TYPES[kind](*fields))
+
+    def wait_for_open_checks(self, is_running: Callable[[str], bool]) -> None:
+        """Block until no peer for which `is_running` is true has an open check, at most `OPEN_CHECKS_TIMEOUT_S`."""
+        until = time.monotonic() + OPEN_CHECKS_TIMEOUT_S
+        while self._lock is not None and time.monotonic() < until:
+            if not any(map(is_running, self.results().peers_with_open_checks())):
+                return
+            time.sleep(OPEN_CHECKS_POLL_S)
 
     def close(self) -> None:
         """Read the last results, and remove the file."""
@@ -88,7 +112,7 @@ def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) 
     with ExitStack() as stack:
         log = _open_if_intact(stack, settings.directory / "log", LOG_TABLES)
         state = _open_if_intact(stack, settings.directory / "state", state_tables(machine.tables))
-        return begin_audit(settings.name, log, state, machine, partial(_append_result, path))
+        return begin_audit(settings.name, log, state, machine, partial(_append_message, path))
 
 
 def _open_if_intact(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engine | None:
@@ -99,9 +123,8 @@ def _open_if_intact(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engi
     return None
 
 
-def _append_result(path: Path, result: RestartResult | LiveCheck) -> None:
-    result = result._replace(time_ms=int(time.time() * 1000))
-    fields = result._asdict() if isinstance(result, LiveCheck) else result
+def _append_message(path: Path, message: AuditMessage) -> None:
+    fields = [type(message).__name__, message._replace(time_ms=int(time.time() * 1000))]
     # One write, because all peers share the file. It is not created again after the test has removed it.
     with suppress(OSError), os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND), "wb", buffering=0) as file:
         file.write(f"{json.dumps(fields)}\n".encode())

@@ -6,12 +6,15 @@
 3. When the peer has applied its log up to the recovered commit index, compare its state with the disk reader's replay.
    Do so again at the last recovered entry, if the group commits that.
 
+The audit is *open* until the first comparison of step 3, and the test does not end meanwhile. It cannot wait for the
+second one, which needs a majority.
+
 A *gap* is the reason why a restart is not fully audited. After each gap, this is still compared:
 
 * A damaged log: term and vote, and that a peer which has lost entries may not vote. The rest is compared with the
   repaired disk.
 * A damaged or lost state: term, vote, members and log.
-* The test's own state machine, or a replay that did not finish or has failed: all but the state. If the audit's replay
+* The test's own state machine, or a replay that was broken off or has failed: all but the state. If the audit's replay
   has met a bug, and the peer gets through the same entries, the test fails.
 * A run before the restart that `running` has not fully checked: all, but the disk itself may be wrong.
 * An unreadable log, or a peer that ended in its start: nothing.
@@ -42,7 +45,7 @@ from shardkv.tools.testkit.audit.facts import (
     state_facts,
     vote_facts,
 )
-from shardkv.tools.testkit.audit.results import LiveCheck, ReportResultCallback, RestartResult
+from shardkv.tools.testkit.audit.results import CheckProgress, LiveCheck, ReportResultCallback, RestartResult
 from shardkv.tools.testkit.audit.running import RunningPeerAuditor, StartOnDiskCopyFunction
 from shardkv.tools.testkit.audit.stored import (
     DISK_READ_ERRORS,
@@ -56,6 +59,7 @@ GAP_LOG_UNREADABLE, GAP_PEER_EXITED = "log/ was unreadable", "the peer ended in 
 GAP_LOG_DAMAGED, GAP_STATE_LOST = "log/ was damaged", "state/ was damaged or lost"
 GAP_CUSTOM_STATE_MACHINE, GAP_REPLAY_UNFINISHED = "the state machine is the test's own", "the replay did not finish"
 GAP_REPLAY_FAILED = "the audit's own replay failed"
+GAP_REPLAY_OVERTAKEN = "a snapshot replaced the state during the replay"
 STATE_DEPENDENT_FACTS = ("snapshot", "commit index", "committed members")
 
 
@@ -71,6 +75,7 @@ def begin_audit(
 
     Pass None as `log` or `state` for a database that cannot be opened. The caller may close both afterwards.
     """
+    report(CheckProgress(peer, "restart", is_open=False))  # the run before may have died with its audit open
     compare = _read_disk_and_begin_audit(peer, log, state, machine, report)
 
     def started(node: Node) -> None:
@@ -92,6 +97,7 @@ def _read_disk_and_begin_audit(
     if stored.starts == 0:  # a new disk has nothing to recover, so this counts as no restart
         return partial(_check_empty_peer_cannot_vote, peer, report)
     report(RestartResult(peer, "not", GAP_PEER_EXITED, is_update=False))
+    report(CheckProgress(peer, "restart", is_open=True))
     return _RestartAudit(peer, stored, _expected_facts_after_replay(stored, state, machine), report).compare
 
 
@@ -124,6 +130,7 @@ class _RestartAudit:
         self._differences: dict[str, str] = {}
         self._gap = ""
         self._start = 0
+        self._is_open = True
 
     def compare(self, node: Node) -> None:
         """Compare the started `node` with its disk before and after the start, and arrange for its state to be compared
@@ -139,13 +146,13 @@ class _RestartAudit:
             self._replay = _expected_facts_after_replay(after, rsm.writer.engine, rsm.machine)
         if new_machine_like(rsm.machine) is None or rsm.sessions_max != MAX_SESSIONS_PER_SCOPE:
             self._report_result(GAP_CUSTOM_STATE_MACHINE)
-        elif self._replay.gap:
+            self._close()
+        elif self._replay.gap and not self._replay.has_met_bug:
             self._report_result(self._replay.gap)
-            if self._replay.has_met_bug:
-                self._await_replay(rsm, running.last)
+            self._close()
         else:
-            self._report_result(GAP_REPLAY_UNFINISHED)
-            self._await_replay(rsm, running.last)
+            self._report_result(self._replay.gap or GAP_REPLAY_UNFINISHED)
+            self._await_replay(rsm, running)
 
     def _compare_with_old_disk(self, running: InitialRaftCoreState, was_emptied: bool) -> None:
         before = self._before
@@ -184,24 +191,45 @@ class _RestartAudit:
         if after.is_installing:
             self._differences["installation"] = "the peer runs, but its start has left a snapshot half installed"
 
-    def _await_replay(self, rsm: Rsm, last: LogId) -> None:
+    def _await_replay(self, rsm: Rsm, running: InitialRaftCoreState) -> None:
         overlay = rsm.overlay
 
-        def compare_state() -> None:
-            was_replaced = rsm.overlay is not overlay  # a snapshot has overtaken the replay
-            if was_replaced or rsm.applied.index >= last.index:
+        def on_applied() -> None:
+            was_replaced = rsm.overlay is not overlay
+            if was_replaced or rsm.applied.index >= running.last.index:
                 rsm.on_applied = None
-            # Only now is it certain that the peer does not meet the same bug, which would have its own report.
-            if self._replay.has_met_bug and rsm.applied == last and not was_replaced:
-                self._differences["state"] = f"it cannot be compared, because {self._replay.gap}"
-                self._report_result(self._replay.gap)
-            if not was_replaced and (expected := self._replay.states.get(rsm.applied)):
-                with suppress(*DISK_READ_ERRORS):  # the test has damaged the state meanwhile
-                    self._record_differences(expected, state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership))
-                    self._report_result()
+            if not was_replaced:
+                self._compare_state(rsm, running.last)
+            elif self._is_open:  # otherwise the state was compared at the commit index
+                self._report_result(self._replay.gap or GAP_REPLAY_OVERTAKEN)
+            if was_replaced or rsm.applied.index >= running.hard.commit:
+                self._close()
 
-        rsm.on_applied = compare_state
-        compare_state()
+        rsm.on_applied = on_applied
+        on_applied()
+
+    def _compare_state(self, rsm: Rsm, last: LogId) -> None:
+        """Compare the peer's state with the audit's replay, if that has one for the peer's position."""
+        # Only now is it certain that the peer does not meet the same bug, which would have its own report.
+        if self._replay.has_met_bug and rsm.applied == last:
+            self._differences["state"] = f"it cannot be compared, because {self._replay.gap}"
+            self._report_result(self._replay.gap)
+        if (expected := self._replay.states.get(rsm.applied)) is None:
+            return
+        try:
+            found = state_facts(rsm.machine, rsm.view, rsm.time_ms, rsm.membership)
+        except DISK_READ_ERRORS:  # the test has damaged the state meanwhile
+            if self._is_open:
+                self._report_result(GAP_STATE_LOST)
+            return
+        self._record_differences(expected, found)
+        self._report_result()
+
+    def _close(self) -> None:
+        """Let the test end. Report the result first."""
+        if self._is_open:
+            self._is_open = False
+            self._report(CheckProgress(self._peer, "restart", is_open=False))
 
     def _record_differences(self, disk: Facts, peer: Facts, disk_has: str = "the disk had") -> None:
         for name, words in disk.items():

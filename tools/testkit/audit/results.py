@@ -12,6 +12,9 @@ LiveCheckKind = Literal["promises", "logs", "states"]
 GAP_NO_WRITE_CHECKED = "no write before the restart was checked"
 MAX_FAILURES_SHOWN = 3
 """How many failed checks, and how many wrong restarts, a failure describes. One bug usually spoils them all."""
+OPEN_CHECKS_TIMEOUT_S = 30.0
+"""How long the end of a test waits for the open checks of running peers. A check that takes longer is left out."""
+OPEN_CHECKS_POLL_S = 0.002
 
 
 class RestartResult(NamedTuple):
@@ -40,7 +43,18 @@ class LiveCheck(NamedTuple):
     time_ms: int = 0
 
 
-ReportResultCallback = Callable[[RestartResult | LiveCheck], None]
+class CheckProgress(NamedTuple):
+    """Whether a peer has an *open* check: one that it will finish by itself, without any other peer, if it keeps
+    running. The end of a test waits for those."""
+
+    peer: str
+    subject: Literal["restart"]
+    is_open: bool
+    time_ms: int = 0
+
+
+type AuditMessage = RestartResult | LiveCheck | CheckProgress
+ReportResultCallback = Callable[[AuditMessage], None]
 
 
 class AuditResults:
@@ -53,6 +67,8 @@ class AuditResults:
         self.failures: dict[tuple[str, str], int] = {}
         """For each peer and difference, the wall time in ms at which it was first found."""
         self._failed_checks: list[LiveCheck] = []
+        self._progress: dict[tuple[str, str], CheckProgress] = {}
+        """The latest message for each peer and subject."""
         self._latest: dict[str, int] = {}
         self._reported: set[int] = set()
         self._skipped: dict[str, str] = {}
@@ -60,7 +76,18 @@ class AuditResults:
         self._skipped_before: dict[str, str] = {}
         """For each peer, why a check was skipped in the run before its latest restart, or ""."""
 
-    def add(self, result: RestartResult | LiveCheck) -> None:
+    def add(self, message: AuditMessage) -> None:
+        """Record what a peer has reported."""
+        if isinstance(message, CheckProgress):
+            self._progress[message.peer, message.subject] = message
+        else:
+            self._add_result(message)
+
+    def peers_with_open_checks(self) -> list[str]:
+        """Return the peers whose latest run has an open check. They may be paused or down by now."""
+        return [progress.peer for progress in self._progress.values() if progress.is_open]
+
+    def _add_result(self, result: RestartResult | LiveCheck) -> None:
         """Record a check or a new restart, or update the latest restart of its peer."""
         peer = result.peer
         differences = [result.difference] if isinstance(result, LiveCheck) else result.differences[:1]

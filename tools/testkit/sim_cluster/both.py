@@ -95,6 +95,8 @@ class ClusterFactory:
             try:
                 yield cluster
                 await self._faults.wait_for_cancelled_workloads()
+                if self._simulated_half is not None:  # a real cluster waits in its `end`
+                    await self._simulated_half._world._wait_for_open_checks()
             finally:
                 self._end_ms = now_ms()
                 mark_step_count_on_active_error(self._faults.steps)

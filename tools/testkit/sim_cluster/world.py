@@ -23,7 +23,7 @@ from shardkv.store.segments import MemoryFiles
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.common.cuts import Link
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.testkit.audit.results import AuditResults
+from shardkv.tools.testkit.audit.results import OPEN_CHECKS_POLL_S, OPEN_CHECKS_TIMEOUT_S, AuditResults
 from shardkv.tools.testkit.harness.crash_points import format_down_peers
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions, SimWriter
@@ -212,6 +212,18 @@ class SimWorld:
             [hint] if self._has_client_without_deadline and self.now() >= limit_s else []
         )
 
+    async def _wait_for_open_checks(self) -> None:
+        """Wait, at the end of a test, until the audit has judged the restart of each running peer. If it has, no time
+        passes and no other task runs."""
+        with trio.CancelScope(deadline=trio.current_time() + OPEN_CHECKS_TIMEOUT_S, shield=True):
+            while self._has_open_checks():
+                await trio.sleep(OPEN_CHECKS_POLL_S)
+
+    def _has_open_checks(self) -> bool:
+        names = [] if self._audit is None else self._audit.peers_with_open_checks()
+        hosts = filter(None, map(self.net.hosts.get, names))
+        return any(host.alive and not host.paused for host in hosts)
+
     def _check_faults(self) -> None:
         """Raise `AssertionError`, at the end of a test, for its misused faults and those that had no effect."""
         __tracebackhide__ = True
@@ -326,6 +338,7 @@ class Simulation:
                 if inspect.iscoroutine(result):
                     result.close()
                     raise AssertionError(f"{result.__name__}() had no effect: the body returns it without `await`")
+                await world._wait_for_open_checks()
                 self._audit.check()
                 world._check_faults()
                 for text in world.net._blocked.leaks.values():  # no error, because the seed decides who calls whom

@@ -1,8 +1,13 @@
-"""Real peers are audited even if the test handles the cluster's files."""
+"""Real peers are audited even if the test handles the cluster's files, or ends before they are done."""
 
 import shutil
+import time
+from unittest import mock
 
 import pytest
+
+from shardkv.tools.testkit.audit import processes
+from shardkv.tools.testkit.audit.results import CheckProgress, RestartResult
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
 
@@ -17,3 +22,23 @@ async def test_the_audit_goes_on_in_a_restored_copy_of_the_whole_directory(shard
                 await cluster.start("server-0-0")
             await cluster.up(cluster.layout)
     assert [result.start for result in cluster._audit.results().restarts] == [2, 2, 3, 3]
+
+
+async def test_the_end_waits_for_the_open_checks_of_running_peers_only(shardkv_cluster, monkeypatch):
+    def finish_replay(_):
+        waits.append(cluster._state("server-0-0"))
+        send(RestartResult("server-0-0", "fully", differences=["state: it is wrong"], is_update=False))
+        send(CheckProgress("server-0-0", "restart", is_open=False))
+
+    def send(message):
+        processes._append_message(cluster.folder / processes.AUDIT_RESULTS_FILE, message)
+
+    waits = []
+    with pytest.raises(AssertionError, match="state: it is wrong"):
+        async with shardkv_cluster(ctrl_peers=1, groups=2, replicas=1, shards=1) as cluster:
+            cluster.pause("server-1-0")
+            await cluster.kill("server-2-0")
+            for peer in cluster.addresses():
+                send(CheckProgress(peer, "restart", is_open=True))
+            monkeypatch.setattr(processes, "time", mock.Mock(wraps=time, sleep=finish_replay))
+    assert waits == ["running"]

@@ -6,11 +6,13 @@ import pytest
 import trio
 
 from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import write_hard_state
 from shardkv.raftlog.types import LogId, Member, VotingMode
 from shardkv.store.engine import StoreError
-from shardkv.testing import ClusterError, Simulation, start_cluster
+from shardkv.testing import ClusterError, Simulation, World, start_cluster
 from shardkv.tools.testkit.audit import restart
+from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
 from shardkv.tools.testkit.sim_cluster import hardware
 
 
@@ -77,6 +79,73 @@ def test_a_wrong_recovery_fails_the_test_with_both_sides(monkeypatch, bug, damag
 
     with pytest.raises(AssertionError, match=rf"(?s)different states: start 2 of server-0-.*{words}"):
         Simulation(1, 60)(body)
+
+
+async def crash_with_entries_to_replay(cluster):
+    """Crash all controllers, and return one whose log has committed entries after its snapshot."""
+    await cluster.snapshot(0)
+    await cluster.controller_client().leave([2])
+    peer = await cluster.leader(0)
+    await cluster.crash_group(0)
+    return peer
+
+
+@pytest.mark.pure
+@pytest.mark.medium
+@pytest.mark.parametrize("over_tcp", [False, True])
+def test_a_wrong_replay_fails_a_test_that_ends_with_the_start(monkeypatch, over_tcp):
+    async def body(world):
+        cluster = await start_cluster(world, replicas=1, shards=2)
+        group, number = cluster._find(await crash_with_entries_to_replay(cluster))
+        monkeypatch.setattr(Rsm, "_apply_command", lambda *_: [])
+        group.start(number)
+
+    with pytest.raises(AssertionError, match="state after the replay: the disk had"):
+        if over_tcp:
+            world = World(1)
+            world.run(body, world)
+            world._cluster_state._audit.check()
+        else:
+            Simulation(1, 60)(body)
+
+
+@pytest.mark.slow
+async def test_the_block_of_a_cluster_ends_after_the_replay(shardkv_both):
+    async with shardkv_both(ctrl_peers=1, replicas=1, shards=2) as cluster:
+        await cluster.start(await crash_with_entries_to_replay(cluster))
+    audit = cluster._audit.results() if isinstance(cluster, ProcessCluster) else cluster._world._audit
+    assert [result.extent for result in audit.restarts] == ["fully"]
+
+
+@pytest.mark.parametrize("fault", ["pause", "kill", "replace"])
+def test_the_end_does_not_wait_for_a_replay_that_cannot_finish(fault):
+    async def body(world):
+        cluster, peer = await crashed_controller(world)
+        group, number = cluster._find(peer)
+        group.start(number)  # `cluster.start` would let other tasks run
+        if fault == "pause":
+            cluster.pause(peer)
+        else:
+            group.crash(number)
+        if fault == "replace":
+            await cluster.replace(peer)
+        return world.now()
+
+    simulation = Simulation(1, 60)
+    assert simulation(body) == simulation._ended_s
+    assert [result.gap for result in simulation._audit.restarts] == [restart.GAP_REPLAY_UNFINISHED]
+
+
+def test_a_replay_whose_state_is_replaced_says_so_and_is_not_waited_for():
+    async def body(world):
+        cluster, peer = await crashed_controller(world)
+        group, number = cluster._find(peer)
+        group.start(number)
+        group.peers[number].node.rsm.reopen()
+        assert not world._audit.peers_with_open_checks()
+        return [result.gap for result in world._audit.restarts]
+
+    assert Simulation(1, 60)(body) == [restart.GAP_REPLAY_OVERTAKEN]
 
 
 def test_a_replaced_peer_that_may_vote_at_its_first_start_fails_the_test(monkeypatch):
