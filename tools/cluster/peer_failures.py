@@ -3,6 +3,7 @@
 import time
 
 from shardkv.failures import REQUEST_BUG_LOG_PREFIX
+from shardkv.peer.fatal_signals import FATAL_SIGNAL_HEADER
 from shardkv.raftlog.node import StorageStalled
 from shardkv.store.presence import exists
 from shardkv.store.writer import CommitStalled
@@ -28,7 +29,7 @@ def peer_deaths(cluster: LocalCluster) -> list[str]:
             if event.get("event") == "error":
                 found.append(f"{name} died of its own error: {str(event.get('text')).removeprefix(f'{name}: ')}")
         text = process.log_file.read_text(errors="replace") if exists(process.log_file) else ""
-        if "Traceback (most recent call last)" in text:  # tidy: Python's words
+        if "Traceback (most recent call last)" in text or FATAL_SIGNAL_HEADER in text:  # tidy: Python's words
             until = time.monotonic() + TRACEBACK_WRITE_WAIT_S
             while process.is_running() and time.monotonic() < until:
                 time.sleep(0.02)  # it is still writing them

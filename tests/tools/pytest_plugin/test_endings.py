@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import inspect
 import re
+import signal
 import subprocess
 import sys
 import warnings
@@ -199,6 +200,18 @@ def test_an_exit_with_an_error_fails_unless_a_call_or_a_slow_machine_explains_it
     faults.add(call, "", "server-1-0")
     judge_peer_exits(faults, [PeerExit(0, "server-1-0", why, is_error=True)])
     assert (bool(faults.missed), bool(faults.remarks)) == (fails, remarks)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_a_fatal_signal_fails_the_test_unless_it_is_expected(shardkv_cluster):
+    with pytest.raises(AssertionError, match=r"(?s)server-1-0 died of a bug.*Segmentation fault") as failure:
+        async with shardkv_cluster(**ONE) as cluster:
+            cluster.expect_fault("server-0-0")
+            for peer in cluster.addresses():
+                cluster._local.process(peer).signal(signal.SIGSEGV)
+                await cluster._local.process(peer).wait_ended(60)
+    assert "server-0-0" not in str(failure.value)
 
 
 @pytest.mark.slow

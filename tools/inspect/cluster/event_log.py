@@ -12,6 +12,7 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
+from shardkv.peer.fatal_signals import FATAL_SIGNAL_HEADER
 from shardkv.places import log_file, parse_peer_name
 from shardkv.tools.common.failure import EXIT_USAGE
 from shardkv.tools.inspect.cluster.discovery import canonical_peer_path
@@ -304,7 +305,8 @@ class _Summarizer:
 class _Tracebacks:
     """The tracebacks in a stretch of plain text. The text is not kept: without `--json`, it is all that a peer prints.
 
-    `any_fatal` is true if one of them was not introduced by a prefix in `NONFATAL_TRACEBACK_PREFIXES`.
+    `any_fatal` is true if one of them was not introduced by a prefix in `NONFATAL_TRACEBACK_PREFIXES`. The report of a
+    fatal signal counts as such a traceback.
     """
 
     def __init__(self) -> None:
@@ -316,7 +318,11 @@ class _Tracebacks:
         """Take the next line of the text."""
         # Empty lines must not matter, because systemd's journal drops them.
         before, self._before = self._before, line if line.strip() else self._before
-        if TRACEBACK_HEADER in line:
+        if FATAL_SIGNAL_HEADER in line:
+            self._last_traceback = [line]
+            self._awaits_message = False
+            self.any_fatal = True
+        elif TRACEBACK_HEADER in line:
             self._last_traceback, self._awaits_message = [line], True
             if not line.lstrip().startswith("|"):  # that is a member of an exception group
                 # A chained exception shares the fate of the one before.

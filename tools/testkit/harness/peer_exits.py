@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from shardkv.peer.fatal_signals import FATAL_SIGNAL_HEADER
 from shardkv.tools.cluster.cut_file import DISK_ERROR_EVENT
 from shardkv.tools.cluster.peer_failures import TRACEBACK_WRITE_WAIT_S
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess, _parse_event, last_error
@@ -16,9 +17,9 @@ from shardkv.tools.testkit.harness.crash_points import DOWN_REASON_STOPPED, form
 class PeerExit(NamedTuple):
     """One exit of a peer: when it happened and why.
 
-    `traceback` is empty unless a bug was the cause. `is_planned` is true if the peer crashed at a point that the test
-    had set. `is_error` is true if it ended with an error message. `has_met_disk_error` is true if the test's
-    `disk_error` has made a commit of that process fail.
+    `traceback` is empty unless a bug or a fatal signal, such as SIGSEGV, was the cause. `is_planned` is true if the
+    peer crashed at a point that the test had set. `is_error` is true if it ended with an error message.
+    `has_met_disk_error` is true if the test's `disk_error` has made a commit of that process fail.
     """
 
     time_ms: int
@@ -55,8 +56,11 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
     if not process.log_file.exists():  # as for a peer that was never started
         return
     is_running, runs = _read_process_logs(process)
-    # The last run of a running peer has no exit yet.
-    for run in runs[:-1] if is_running else runs:
+    for run in runs:
+        has_fatal_signal = any(FATAL_SIGNAL_HEADER in line for line in run.text)
+        # The last run of a running peer has no exit yet, unless it only takes long to die, as with a core dump.
+        if is_running and run is runs[-1] and not has_fatal_signal:
+            return
         orders = (
             how for (name, at), how in ended_by_test.items() if name == process.name and run.after < at <= run.upto
         )
@@ -67,9 +71,11 @@ def unexpected_exits(process: PeerProcess, ended_by_test: Mapping[tuple[str, int
         # clean end. It also logs tracebacks of tasks whose failure it survives. So a traceback is not the cause if the
         # peer then stopped cleanly, or lived until the test killed it. But a stop by the test runs the peer's shutdown,
         # in which a bug can still strike.
-        if "failpoint" in last:
+        may_have_died = ordered_end in ("", DOWN_REASON_STOPPED) and "stopped" not in last
+        # No peer survives a fatal signal, so that is the cause whatever else has happened.
+        if "failpoint" in last and not has_fatal_signal:
             yield PeerExit(time_ms, process.name, format_crash_reason(last["failpoint"]["point"]), is_planned=True)
-        elif (text := _logged_traceback(run)) and ordered_end in ("", DOWN_REASON_STOPPED) and "stopped" not in last:
+        elif (text := _logged_traceback(run)) and (may_have_died or has_fatal_signal):
             if run is runs[-1]:  # a traceback has no time of its own, but this one is the file's last write
                 time_ms = max(time_ms, process.log_file.stat().st_mtime_ns // 10**6)
             why = last_error(text)
@@ -117,5 +123,6 @@ def _split_by_process(log: bytes) -> list[_ProcessLog]:
 
 
 def _logged_traceback(run: _ProcessLog) -> str:
+    """Return the run's plain text if that has a traceback or the report of a fatal signal, or else ""."""
     text = "".join(run.text)
-    return text.rstrip() if TRACEBACK_HEADER in text else ""
+    return text.rstrip() if TRACEBACK_HEADER in text or FATAL_SIGNAL_HEADER in text else ""
