@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     import pytest
 
     from shardkv.tools.inspect.cluster.scenario_record import ScenarioRecord
+    from shardkv.tools.testkit.harness.fault_log import FaultLog
 
 MAX_ERROR_MESSAGE_CHARS = 6000
 EXCERPT_LINES_BEFORE = 2
@@ -61,11 +62,11 @@ def prepare_page(
         write_private(folder / RECORD_FILE, secrets.hide(record.as_json()))
         if (its_last_ms := max((step.time_ms for step in record.steps), default=0)) >= last_step_ms:
             last_step_ms = its_last_ms
-            draw = partial(_cluster_page, folder, record, secrets)
+            draw = partial(_cluster_page, folder, record, faults, secrets)
     return draw
 
 
-def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) -> tuple[str, list[str]]:
+def _cluster_page(folder: Path, record: ScenarioRecord, log: FaultLog, secrets: TokenRedactor) -> tuple[str, list[str]]:
     from shardkv.tools.inspect.report.calls_text import maybe_lines
     from shardkv.tools.inspect.report.verdict_page import VerdictWithMassWrites, read_peer_traces
     from shardkv.tools.inspect.verdict.run_checks import judge
@@ -74,7 +75,7 @@ def _cluster_page(folder: Path, record: ScenarioRecord, secrets: TokenRedactor) 
     verdict = judge([folder])
     # What the test has done to a disk is a step and a fault in force, and no accident.
     faults = [finding for finding in verdict.findings if finding.severity == "fault"]
-    injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, record.steps)}
+    injected = {(finding.kind, finding.suspects) for finding in faults if was_injected(finding, log)}
     accidents = tuple(one for one in verdict.incidents if (one.finding, one.peers) not in injected)
     disks = VerdictWithMassWrites(replace(verdict, incidents=accidents), read_peer_traces(verdict))
     html = disks.html(record=record, secrets=secrets)

@@ -25,6 +25,7 @@ from shardkv.testing import ClusterError, inject_faults, start_cluster
 from shardkv.tools.inspect.checks.findings import Finding
 from shardkv.tools.testkit.harness import disk_verdict
 from shardkv.tools.testkit.harness.awaits import MissingAwaitDetector
+from shardkv.tools.testkit.harness.damage import DamagedRecord, choose_stored_config
 from shardkv.tools.testkit.harness.disk_verdict import unexpected_disk_findings
 from shardkv.tools.testkit.harness.fault_log import FaultLog
 from shardkv.tools.testkit.harness.peer_exits import PeerExit
@@ -186,6 +187,7 @@ def test_the_disks_and_the_exits_of_shardkv_cluster_are_judged_too(tmp_path):
         ("log/ is damaged", "damage", True, False),
         ("log/ is damaged", "disk_error", True, False),
         ("its checksum is 1, but its contents give 2", "damage", False, False),
+        ("its checksum is 3, but its contents give 4", "damage", True, False),
         ("its checksum is 1, but its contents give 2", "disk_error", True, False),
         ("log/ is damaged", "expect_fault", False, False),
         ("log/ is damaged", "slow_disk", True, False),
@@ -198,6 +200,8 @@ def test_the_disks_and_the_exits_of_shardkv_cluster_are_judged_too(tmp_path):
 def test_an_exit_with_an_error_fails_unless_a_call_or_a_slow_machine_explains_it(why, call, fails, remarks):
     faults = FaultLog()
     faults.add(call, "", "server-1-0")
+    if call == "damage":
+        faults.damaged.append(DamagedRecord("server-1-0", "log", "its checksum is 1, but its contents give 2"))
     judge_peer_exits(faults, [PeerExit(0, "server-1-0", why, is_error=True)])
     assert (bool(faults.missed), bool(faults.remarks)) == (fails, remarks)
 
@@ -313,7 +317,7 @@ def test_disks_that_cannot_be_judged_are_a_finding():
         warnings.warn("nearly full", stacklevel=1)
         raise OSError("full")
 
-    assert unexpected_disk_findings(no_space, []) == ["the disks could not be judged: OSError('full')"]
+    assert unexpected_disk_findings(no_space, FaultLog()) == ["the disks could not be judged: OSError('full')"]
 
 
 @pytest.mark.parametrize(
@@ -330,7 +334,37 @@ def test_a_finding_without_suspects_is_judged_by_its_kind_and_place(monkeypatch,
     faults = FaultLog()
     faults.add("expect_fault", "", "server-1-0")
     monkeypatch.setattr(disk_verdict, "judge", lambda _: mock.Mock(findings=[Finding(severity, kind, place, "")]))
-    assert "".join(unexpected_disk_findings(nullcontext, faults.steps)).partition(":")[0] == said
+    assert "".join(unexpected_disk_findings(nullcontext, faults)).partition(":")[0] == said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_a_damage_excuses_only_its_own_record_on_the_final_disks(shardkv_sim, is_repaired):
+    def findings(cluster):
+        return unexpected_disk_findings(partial(cluster._copies.temporary, cluster._raft_groups()), cluster._faults)
+
+    async def body(world):
+        cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+        await cluster.settle()
+        await cluster.kill(peer := "server-0-0")
+        await cluster.damage(peer)
+        if is_repaired:
+            await cluster.start(peer)
+            await cluster.settle()
+            await cluster.kill(peer)
+        assert not findings(cluster)
+        cluster._flip_bit(peer, "state", choose_stored_config)
+        return findings(cluster)
+
+    assert "(damaged): server-0-0: state/rows" in shardkv_sim(body)[0]
+
+
+@pytest.mark.parametrize(("part", "is_excused"), [("log", False), ("state", True)])
+def test_only_a_damaged_state_excuses_a_group_without_one(part, is_excused):
+    faults = FaultLog()
+    faults.add("damage", "", "server-1-0")
+    faults.damaged.append(DamagedRecord("server-1-0", part, "words"))
+    assert disk_verdict.was_injected(Finding("fault", "no-state", "group 1", "", ("server-1-0",)), faults) == is_excused
 
 
 OTHER_FIXTURES = """

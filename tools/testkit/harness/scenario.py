@@ -38,8 +38,6 @@ _FAULTS_ENDED_BY_CALL = {
 }
 """The lasting faults that each call ends, as far as they concern its peer or group."""
 _EXIT_ERROR_PREFIX, _BUG_EXIT_PREFIX = "it ended with ", "dies of a bug: "
-_BAD_CHECKSUM_WORDS = "its checksum is"
-"""What the error of a peer says about a record in which `damage` has flipped a bit."""
 
 
 def add_calls_and_exits_to_record(
@@ -91,13 +89,12 @@ def judge_peer_exits(faults: FaultLog, exits: Sequence[PeerExit]) -> None:
             continue
         text = f"{end.peer} went down without a call of the cluster: {end.why}"
         is_stalled = has_given_up_a_slow_disk(end.why)
-        has_met_damage = _BAD_CHECKSUM_WORDS in end.why  # tidy: the log has only the text
         if end.traceback:
             faults.missed.append(format_bug_exit(end.peer, end.traceback))
         # A call explains only the error that it causes, and no other that the same peer meets later.
         elif (
             end.has_met_disk_error
-            or (has_met_damage and faults.has_call(end.peer, "damage"))
+            or faults.has_damaged(end.peer, end.why)
             or (is_stalled and faults.has_call(end.peer, "slow_disk"))
         ):
             continue

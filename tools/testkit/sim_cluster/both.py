@@ -129,7 +129,7 @@ class ClusterFactory:
     def _faults_on_disks(self) -> list[str]:
         """The problems on the peers' final disks that the injected faults do not explain. Read this only after the
         test's event loop has ended, because the result is cached."""
-        return unexpected_disk_findings(self._final_disks, self._faults.steps) if self._ready_ms else []
+        return unexpected_disk_findings(self._final_disks, self._faults) if self._ready_ms else []
 
     def _final_disks(self) -> AbstractContextManager[Path]:
         return nullcontext(self._folder) if self._simulated_half is None else self._simulated_half._final_disks()
