@@ -21,7 +21,7 @@ from typing import Any
 
 lazy import trio  # the readers of `inspect` use this module without it
 
-from shardkv.store.directory import chown_new_paths_like_parent, sync_directory
+from shardkv.store.directory import chown_new_paths_like_parent, sync_directory, sync_file
 
 EXPORTS_DIR_NAME = "exports"
 """The folder of the exports, inside the peer's directory."""
@@ -77,8 +77,8 @@ class PreCompactionExporter:
         if max(kept_exports(self._directory), default=-1) < applied:
             made = folder / UNFINISHED_EXPORT_FILE
             index = await self._write_export(made)
-            made.rename(folder / f"export-{index:020}.skv")
-            await trio.to_thread.run_sync(sync_directory, folder)
+            # In one call, so that a stop cannot come between the rename and its sync.
+            await trio.to_thread.run_sync(_rename_durably, made, folder / f"export-{index:020}.skv")
         for old in list(kept_exports(self._directory).values())[: -self._keep]:
             old.unlink()
 
@@ -89,6 +89,12 @@ class PreCompactionExporter:
         if limit.cancelled_caught:
             raise OSError(f"it took longer than {EXPORT_TIMEOUT_S:.0f} s")
         return int(json.loads(done.stdout)["applied"])
+
+
+def _rename_durably(made: Path, export: Path) -> None:
+    sync_file(made)  # older exports are deleted for this one, so do not rely on the command's own sync
+    made.rename(export)
+    sync_directory(export.parent)
 
 
 def _failure_reason(error: Exception) -> str:

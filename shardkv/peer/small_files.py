@@ -32,6 +32,8 @@ WRITE_RETRY_PAUSE_S = 2.0
 """The pause after a write has failed."""
 FINISH_TIMEOUT_S = 3.0
 """How long a replica that ends waits for its small files to be durable, and then again for writes without a sync."""
+FAILED_WRITE_HOOKS: list[Callable[[], None]] = []
+"""Called when a write has failed or is given up, so that a test's audit expects no more syncs. Empty outside tests."""
 
 
 def replace_small_file(
@@ -76,6 +78,11 @@ def _replace_all(
     return errors
 
 
+def _announce_failed_write() -> None:
+    for hook in FAILED_WRITE_HOOKS:
+        hook()
+
+
 class SmallFiles:
     """The writer of one peer's small files.
 
@@ -117,6 +124,7 @@ class SmallFiles:
             with trio.move_on_after(FINISH_TIMEOUT_S) as waiting:
                 await self._write_pending()
             if waiting.cancelled_caught:
+                _announce_failed_write()
                 self._trouble(f"no longer waits for a write that hangs: {', '.join(self._pending)}")
         # They stay pending, so a next replica of this process makes them durable. So does the next start, for the list.
         if vital := {name: data for name, data in self._pending.items() if name in _FILES_THAT_KEEP_OUT}:
@@ -150,6 +158,7 @@ class SmallFiles:
             if name not in errors and self._pending[name] == data:
                 del self._pending[name]
         if errors and not self._errors:
+            _announce_failed_write()
             name, error = next(iter(errors.items()))
             self._trouble(f"cannot write {self._directory / name}, so a restart may find it outdated: {error.strerror}")
         self._errors = errors

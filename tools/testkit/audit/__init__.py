@@ -10,6 +10,7 @@ says that it has left out the rest.
     differences  the part of that which concerns log/
     votes        the part which tries out how the restarted peer would vote
     overwrites   notices that the test has overwritten a running peer's file
+    syncs        checks the syncs around a real peer's renames
     facts        what is compared, and its words
     results      collects the results of one test
     processes    the file through which real peers send their results to the test

@@ -1,6 +1,7 @@
 """The file through which a test asks its real peers to audit themselves, and gets the results, one in each line.
 
-**The rule**: a peer audits its start only while a test holds the file's lock. Any other start pays one `access` call.
+**The rule**: a peer audits itself only if a test holds the file's lock at its start. Any other start pays a few
+`access` calls.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -30,14 +31,15 @@ from shardkv.tools.testkit.audit.results import (
     AuditResults,
     CheckProgress,
     LiveCheck,
+    MissingSync,
     RestartResult,
 )
 
 AUDIT_RESULTS_FILE = f"{RUN_FOLDER}/audit"
-AUDIT_MODULE = "shardkv.tools.testkit.audit.restart"
-"""The module that a peer imports only if its start is audited."""
+AUDIT_MODULES = ("shardkv.tools.testkit.audit.restart", "shardkv.tools.testkit.audit.syncs")
+"""The modules that a peer imports only if it is audited."""
 _MESSAGE_TYPES: dict[str, Callable[..., AuditMessage]] = {
-    kind.__name__: kind for kind in (RestartResult, LiveCheck, CheckProgress)
+    kind.__name__: kind for kind in (RestartResult, LiveCheck, MissingSync, CheckProgress)
 }
 
 
@@ -105,7 +107,7 @@ class AuditFile:
 def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) -> NodeStartedCallback:
     """Begin the audit of a real peer's start, if a test runs the cluster in `folder`."""
     path = folder / AUDIT_RESULTS_FILE
-    if not (os.access(path, os.R_OK | os.W_OK) and is_locked(path)):
+    if not _is_asked(path):
         return no_audit
     from shardkv.tools.testkit.audit.restart import begin_audit  # an ordinary start must not load the disk reader
 
@@ -113,6 +115,20 @@ def audit_if_asked(folder: Path, settings: PeerSettings, machine: StateMachine) 
         log = _open_if_intact(stack, settings.directory / "log", LOG_TABLES)
         state = _open_if_intact(stack, settings.directory / "state", state_tables(machine.tables))
         return begin_audit(settings.name, log, state, machine, partial(_append_message, path))
+
+
+def audit_syncs_if_asked(folder: Path, settings: PeerSettings) -> AbstractContextManager[None]:
+    """Return a context manager that audits a real peer's syncs, if a test runs the cluster in `folder`."""
+    path = folder / AUDIT_RESULTS_FILE
+    if not _is_asked(path):
+        return nullcontext()
+    from shardkv.tools.testkit.audit.syncs import auditing_syncs  # an ordinary start does not need it
+
+    return auditing_syncs(settings.name, settings.directory, partial(_append_message, path))
+
+
+def _is_asked(path: Path) -> bool:
+    return os.access(path, os.R_OK | os.W_OK) and is_locked(path)
 
 
 def _open_if_intact(stack: ExitStack, path: Path, tables: Sequence[str]) -> Engine | None:

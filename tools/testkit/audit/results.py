@@ -11,7 +11,7 @@ AuditExtent = Literal["not", "partly", "fully"]
 LiveCheckKind = Literal["promises", "logs", "states"]
 GAP_NO_WRITE_CHECKED = "no write before the restart was checked"
 MAX_FAILURES_SHOWN = 3
-"""How many failed checks, and how many wrong restarts, a failure describes. One bug usually spoils them all."""
+"""How many failures of each kind are described. One bug usually spoils all checks."""
 OPEN_CHECKS_TIMEOUT_S = 30.0
 """How long the end of a test waits for the open checks of running peers. A check that takes longer is left out."""
 OPEN_CHECKS_POLL_S = 0.002
@@ -43,17 +43,25 @@ class LiveCheck(NamedTuple):
     time_ms: int = 0
 
 
+class MissingSync(NamedTuple):
+    """A sync that a real peer has left out. `text` names the file."""
+
+    peer: str
+    text: str
+    time_ms: int = 0
+
+
 class CheckProgress(NamedTuple):
     """Whether a peer has an *open* check: one that it will finish by itself, without any other peer, if it keeps
     running. The end of a test waits for those."""
 
     peer: str
-    subject: Literal["restart"]
+    subject: Literal["restart", "syncs"]
     is_open: bool
     time_ms: int = 0
 
 
-type AuditMessage = RestartResult | LiveCheck | CheckProgress
+type AuditMessage = RestartResult | LiveCheck | MissingSync | CheckProgress
 ReportResultCallback = Callable[[AuditMessage], None]
 
 
@@ -67,6 +75,7 @@ class AuditResults:
         self.failures: dict[tuple[str, str], int] = {}
         """For each peer and difference, the wall time in ms at which it was first found."""
         self._failed_checks: list[LiveCheck] = []
+        self._missing_syncs: list[MissingSync] = []
         self._progress: dict[tuple[str, str], CheckProgress] = {}
         """The latest message for each peer and subject."""
         self._latest: dict[str, int] = {}
@@ -80,6 +89,10 @@ class AuditResults:
         """Record what a peer has reported."""
         if isinstance(message, CheckProgress):
             self._progress[message.peer, message.subject] = message
+        elif isinstance(message, MissingSync):
+            if (message.peer, message.text) not in self.failures:  # each write of that file repeats it
+                self.failures[message.peer, message.text] = message.time_ms
+                self._missing_syncs.append(message)
         else:
             self._add_result(message)
 
@@ -114,12 +127,14 @@ class AuditResults:
             self._failed_checks.append(check)
 
     def take_failure(self) -> list[str]:
-        """Describe the failed checks and wrong restarts that are new since the last call, at most `MAX_FAILURES_SHOWN`
-        of each."""
+        """Describe the failed checks, missing syncs and wrong restarts that are new since the last call, at most
+        `MAX_FAILURES_SHOWN` of each."""
         wrong = [place for place, one in enumerate(self.restarts) if one.differences and place not in self._reported]
         self._reported.update(wrong)
         lines = [f"{one.peer} would not recover: {one.difference}" for one in self._failed_checks[:MAX_FAILURES_SHOWN]]
         self._failed_checks.clear()
+        lines += [f"{one.peer} left out a sync: {one.text}" for one in self._missing_syncs[:MAX_FAILURES_SHOWN]]
+        self._missing_syncs.clear()
         for result in (self.restarts[place] for place in wrong[:MAX_FAILURES_SHOWN]):
             lines.append(f"different states: start {result.start} of {result.peer} did not recover what its disk held")
             lines += [f"  {difference}" for difference in result.differences]
@@ -128,7 +143,7 @@ class AuditResults:
         return lines
 
     def check(self) -> None:
-        """Raise `AssertionError` if there is a failed check or a wrong restart that has not been reported."""
+        """Raise `AssertionError` if there is a failure that has not been reported."""
         __tracebackhide__ = True
         if lines := self.take_failure():
             raise AssertionError("\n".join(lines))

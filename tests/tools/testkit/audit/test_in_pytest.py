@@ -8,6 +8,7 @@ import pytest
 from shardkv.tools.testkit.harness.crash_points import crash_point_descriptions
 from tests.mutants.recovery import EXAMPLES, check_fits, failure_with
 from tests.mutants.recovery_bugs import LIFE_BUGS, RESTART_BUGS
+from tests.powercut.planted import PLANTED
 from tests.support.inner_pytest import run_test_file
 
 pytestmark = pytest.mark.slow
@@ -48,6 +49,29 @@ def test_the_summary_counts_what_was_audited_and_what_was_not(tmp_path, half):
         "  1 not audited: the peer ended in its start\n"
     )
     assert summary in said and "1 passed" in said, said
+
+
+GRANTS = """
+import trio
+from shardkv.raftlog.net.access import Role, Token
+
+async def test_it(shardkv_both):
+    async with shardkv_both(ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+        await cluster.controller_client().grant("web", Token(bytes(32)), Role.WRITE)
+        while not (cluster.folder / "server-0-0" / "tokens").exists():
+            await trio.sleep(0.01)
+        await cluster.stop("server-0-0")
+"""
+
+
+@pytest.mark.pure
+@pytest.mark.process
+@pytest.mark.long
+@pytest.mark.system
+def test_a_real_peer_that_leaves_out_a_sync_fails_its_test(tmp_path):
+    (test := tmp_path / "test_grants.py").write_text(GRANTS)
+    failure = failure_with(PLANTED["small-file-name-not-synced"], test, "real")
+    assert "server-0-0 left out a sync: a power cut could lose the rename to tokens" in failure, failure
 
 
 def cases():

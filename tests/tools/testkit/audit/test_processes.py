@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv.tools.testkit.audit import processes
-from shardkv.tools.testkit.audit.results import CheckProgress, RestartResult
+from shardkv.tools.testkit.audit.results import CheckProgress, MissingSync, RestartResult
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
 
@@ -28,14 +28,16 @@ async def test_the_end_waits_for_the_open_checks_of_running_peers_only(shardkv_c
     def finish_replay(_):
         waits.append(cluster._state("server-0-0"))
         send(RestartResult("server-0-0", "fully", differences=["state: it is wrong"], is_update=False))
+        send(MissingSync("server-0-0", "of tokens"))
         send(CheckProgress("server-0-0", "restart", is_open=False))
 
     def send(message):
         processes._append_message(cluster.folder / processes.AUDIT_RESULTS_FILE, message)
 
     waits = []
-    with pytest.raises(AssertionError, match="state: it is wrong"):
+    with pytest.raises(AssertionError, match=r"(?s)server-0-0 left out a sync: of tokens.*state: it is wrong"):
         async with shardkv_cluster(ctrl_peers=1, groups=2, replicas=1, shards=1) as cluster:
+            assert ("server-0-0", "syncs") in cluster._audit.results()._progress
             cluster.pause("server-1-0")
             await cluster.kill("server-2-0")
             for peer in cluster.addresses():
