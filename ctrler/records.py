@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
+lazy import trio  # the readers of `inspect` use this module without it
+
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
@@ -63,6 +65,8 @@ class Records:
         self._initial = ShardConfig.initial(shards)
         self.refusing: list[bytes] = []
         """The ids of the requests whose refusal is being written right now."""
+        self.token_turn = trio.StrictFIFOLock()
+        """The lock that orders this controller's changes of the tokens."""
 
     async def get(self, key: str, *, newest: bool = True) -> tuple[bytes | None, int]:
         """Return a record's value and version, or None and 0. `ConfigStore.get` explains `newest`."""

@@ -21,12 +21,16 @@ async def change_tokens(records: Records, change: Callable[[dict[str, Grant]], N
 
     Raises `Refused` if `change` does, or if there would be more than `TOKENS_MAX`.
     """
-
-    def changed(value: bytes | None) -> bytes:
-        grants = {grant.name: grant for grant in (() if value is None else unpack_grants(value))}
-        change(grants)
-        if len(grants) > TOKENS_MAX:
-            raise Refused(f"there are {TOKENS_MAX} tokens already")
-        return pack_grants(grants.values())
-
-    await records.update(TOKENS_KEY, changed)
+    # A client repeats a request whose reply is late. If a repeated grant could lose the race for the record against the
+    # withdrawal that follows it, its retry would bring the token back. So the changes take turns, in their order.
+    async with records.token_turn:
+        while True:
+            value, version = await records.get(TOKENS_KEY)
+            grants = {grant.name: grant for grant in (() if value is None else unpack_grants(value))}
+            change(grants)
+            if len(grants) > TOKENS_MAX:
+                raise Refused(f"there are {TOKENS_MAX} tokens already")
+            changed = pack_grants(grants.values())
+            # A repeat writes nothing, or the repeats would keep a slow disk busy.
+            if changed == value or await records.try_put(TOKENS_KEY, changed, version):
+                return

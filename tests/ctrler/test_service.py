@@ -16,7 +16,7 @@ from shardkv.ctrler.routing import describe_configuration
 from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN
 from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.access import TOKEN_BYTES, Role, Token
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
 from shardkv.tools.testkit.sim_cluster.disk import DiskConditions
 from shardkv.tools.testkit.sim_cluster.group import SimGroup
@@ -277,3 +277,19 @@ def test_a_slow_change_does_not_blame_a_missing_leader(seed: int) -> None:
         assert (await operator.routing()).next is not None
 
     simulate(body, seed=seed)
+
+
+@pytest.mark.medium
+def test_a_repeated_grant_does_not_bring_back_the_token_that_was_withdrawn_after_it() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+        for number, delay_s in enumerate((0.06, 0.1, 0.2)):  # the client repeats a request whose reply is this late
+            for peer in cluster.addresses(0):
+                await cluster.slow_disk(peer, delay_s)
+            client = cluster.controller_client()
+            await client.grant("app", Token(bytes([number]) * TOKEN_BYTES), Role.READ)
+            await client.withdraw("app")
+            await trio.sleep(2.0)
+            assert not await client.tokens()
+
+    simulate(body, seed=1)
