@@ -19,7 +19,7 @@ The other modules act on the cluster:
     duplicate_group     starts an empty group with the gid of a running one
     clients             reads and writes keys, and records the answers
     feature_workload    uses counters, transactions, expiring keys, watches and locks
-    config_changes      changes the configuration
+    config_changes      changes the configuration, through operators who also check the controllers
     backups             makes backups during the faults, and restores one at the end
     upgrade             raises the cluster's feature level
 """

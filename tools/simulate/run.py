@@ -30,7 +30,7 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.simulate.backups import BackupOperator, has_backups
 from shardkv.tools.simulate.catch_up_deadlines import extend_deadlines_for_catch_up
 from shardkv.tools.simulate.clients import FuzzClient, RandomClient, key_name, run_one_shot_clients, unique_value
-from shardkv.tools.simulate.config_changes import RandomReconfigurer
+from shardkv.tools.simulate.config_changes import RandomReconfigurer, SimOperators
 from shardkv.tools.simulate.faults import draw_faults
 from shardkv.tools.simulate.feature_workload import FeatureWorkload
 from shardkv.tools.simulate.ledger import Ledger, RecordingMachine, state_inconsistencies
@@ -184,9 +184,13 @@ class SeedRun:
         self.watch = world._watch = InvariantMonitor(invariants=invariants)
         self.cluster = self._build_cluster()
         self.clients: list[RandomClient] = []
+        on_client_hosts = range(0 if self.params.service else self.params.changers)
         self.reconfigurers = [
-            RandomReconfigurer(self.cluster, self.params, world.rng("changer", n)) for n in range(self.params.changers)
+            RandomReconfigurer(self.cluster, self.params, world.rng("changer", n)) for n in on_client_hosts
         ]
+        self.operators = SimOperators(self.cluster, self.params, world.rng("operators"), lambda: self.nemesis.gone)
+        self._first_joins = 0
+        """How often the configuration had no group left after the faults."""
         self.nemesis = Nemesis(world, self.cluster, self.params, self.reconfigurers, faults)
         calm = not (self.params.drift or self.params.wall_clocks_apart)
         clocks_agree = calm and all(fault.name != "set a wall clock" for fault in faults)
@@ -274,6 +278,8 @@ class SeedRun:
         if self.params.rows:
             row = b".".rjust(max(20, self.params.value_bytes), b".")
             await cluster.client(own_controller=True).put_many({f"row{n}": row for n in range(self.params.rows)})
+        if self.params.service:
+            await self.operators.begin()
         # The network becomes unreliable only after the setup.
         self.world.net.conditions = self.params.net
         for number in range(self.params.clients):
@@ -299,6 +305,8 @@ class SeedRun:
             tasks = [client.run for client in self.clients] + [changer.run for changer in self.reconfigurers]
             for task in (*tasks, self.nemesis.run, self._compare_replicas):
                 nursery.start_soon(task)
+            if self.params.service:
+                nursery.start_soon(self.operators.run)
             if self.params.liar > Role.NOBODY:
                 nursery.start_soon(self._new_fuzz_client("liar", self.params.liar).run)
                 nursery.start_soon(self._new_fuzz_client("stranger", Role.NOBODY).run)
@@ -535,7 +543,7 @@ class SeedRun:
                 if (await controller.current())[0].groups:
                     return
                 await controller.join({gid: self.cluster._servers(gid)})
-                self.reconfigurers[0].count_change("join of the first, again")
+                self._first_joins += 1
 
     async def _run_catch_up_phase(self, rng: Random) -> None:
         found = choose_peer_to_restart(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
@@ -583,11 +591,8 @@ class SeedRun:
         require(not history or history[-1] == current, f"the last of the history is not the one in force: {current}")
         for before, after in pairwise(history):
             require(is_valid_next_config(before, after), f"{after} does not follow from {before}")
-        for request, num in (answer for changer in self.reconfigurers for answer in changer.answers):
-            made = [past.config.num for past in pasts if past.request == request]
-            require(
-                made == ([num] if num else []), f"request {request.hex()} made {made}, but its caller was told {num}"
-            )
+        if self.params.service and self.invariants:
+            await self.operators.check()
 
     def _require(self, holds: bool, text: str) -> None:
         if self.invariants and not holds:
@@ -629,14 +634,16 @@ class SeedRun:
         for changer in self.reconfigurers:
             for name, count in changer.done.items():
                 marks[f"change: {name}"] = marks.get(f"change: {name}", 0) + count
+        marks |= self.operators.marks()
+        if self._first_joins:
+            marks["change: join of the first, again"] = self._first_joins
         for op in self.history.ops:
             marks[f"client: {op.op} {op.result}"] = marks.get(f"client: {op.op} {op.result}", 0) + 1
         outcome.marks = dict(sorted(marks.items()))
 
 
 class ConfigurationsBroken(AssertionError):
-    """The history of configurations is wrong or contradicts what a caller was told, or a peer's state is
-    inconsistent."""
+    """The history of configurations is wrong, or a peer's state is inconsistent."""
 
 
 def is_valid_next_config(before: ShardConfig, after: ShardConfig) -> bool:

@@ -1,6 +1,6 @@
 """A new leader must end a change from its records alone: the shard has arrived, its source is down, and a cancel comes.
 
-`churn` leaves this out, because it never kills a peer of another group.
+`churn` only pauses the other groups, and draws such a situation by chance.
 """
 
 from functools import partial

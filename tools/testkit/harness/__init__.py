@@ -20,11 +20,14 @@ What these use:
 
     controller_clients  clients of the controllers that need no closing, or that ask only one controller
     change_check        checks the history and the shards that the controllers' changes have left
+    churn_failovers     replaces the controllers' leader in the middle of changes, while operators work
+    churn_situations    draws these failovers from the seed
     churn_group         the crashes, restarts and waits from which a churn is built
     crash_points        the named points at which a peer can crash, and the reasons why a peer is down
     damage              chooses the record in which a bit is flipped
     kept_connections    lets the calls of a churn share their connections to real peers
     late_workload       notices a workload that has begun only after the faults were over
+    membership_gate     holds a test's own changes back while a churn has removed a group
     progress            each peer's role and log positions, and which leader a majority follows
     shard_mover         moves shards during a workload, and checks the controllers' history
     snapshots           makes a group write a snapshot now

@@ -7,7 +7,7 @@ wrong, or cannot be looked at, is a remark. No call goes to a peer that is down.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from random import Random
 from typing import NamedTuple, Protocol
 
@@ -57,9 +57,12 @@ class ConfigChangeCheck:
     def __init__(self, cluster: ChangeCheckClusterProtocol, rpc: RpcClient, first: int, epoch: int) -> None:
         self._cluster, self._rpc, self._first, self._epoch = cluster, rpc, first, epoch
         self._with_outcome: set[int] = set()
+        self._cleaned_groups: Collection[int] = ()
 
-    async def run(self) -> ChangeFindings:
-        """Check the cluster as it is now."""
+    async def run(self, cleaned_groups: Collection[int] = ()) -> ChangeFindings:
+        """Check the cluster as it is now. Nobody has given up the cleanup at `cleaned_groups`, so even an unfinished
+        copy that a change has left there is a violation."""
+        self._cleaned_groups = cleaned_groups
         with trio.move_on_after(CHECK_TIMEOUT_S):
             try:
                 if not (found := await self._collect_findings()).violations:
@@ -133,7 +136,8 @@ class ConfigChangeCheck:
                 is_harmless = status.state == "staging" and owner != gid
                 # Two members that serve one shard are wrong, however old the copy is.
                 is_second_home = status.state == "serving" and gid in config.groups
-                is_sure = is_second_home or (status.num > self._first and stayed and not is_harmless)
+                must_be_gone = gid in self._cleaned_groups or (stayed and not is_harmless)
+                is_sure = is_second_home or (status.num > self._first and must_be_gone)
                 (found.violations if is_sure else found.remarks).append(
                     f"configuration {config.num} gives shard {status.shard} to group {owner}, and no cleanup is pending, "
                     f"but the shard is {status.state} at group {gid} (keys: {status.rows})"

@@ -13,6 +13,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.testkit.harness.awaits import check_in_trio
 from shardkv.tools.testkit.harness.kept_connections import shared_or_new_rpc_client
+from shardkv.tools.testkit.harness.membership_gate import GatedClient, MembershipGate
 
 
 class _PinnedCaller(ControllerCaller):
@@ -24,23 +25,24 @@ class _PinnedCaller(ControllerCaller):
             super().__setattr__(name, value)
 
 
-def pinned_controller_client(rpc: RpcClient, address: str, rng: Random) -> ControllerClient:
+def pinned_controller_client(rpc: RpcClient, address: str, rng: Random) -> GatedClient:
     """Return a client that sends each request to the controller at `address`, and follows no redirect to the leader."""
-    client = ControllerClient(rpc, [address], rng)
+    client = GatedClient(rpc, [address], rng)
     client._group = _PinnedCaller(rpc, [address], rng=rng)
     return client
 
 
-class ConnectsForEachCall(ControllerClient):
+class ConnectsForEachCall(GatedClient):
     """A client of the controllers that connects for each call, so it needs no `async with` and works in any event loop.
 
     `manifest()` returns the cluster's current settings, with the controllers' addresses. The client remembers which
     controller has answered last, and asks that one first. With `only`, it asks only the controller at that address.
     """
 
-    def __init__(self, manifest: Callable[[], Manifest], only: str | None = None) -> None:
+    def __init__(self, manifest: Callable[[], Manifest], gate: MembershipGate, only: str | None = None) -> None:
         super().__init__(TcpRpcClient(), manifest().controllers)  # which is never opened
         self._manifest = manifest
+        self._gate = gate
         self._only = only
         self._leader: str | None = None
         self._sent = 0
@@ -50,7 +52,7 @@ class ConnectsForEachCall(ControllerClient):
         """Return how many requests this client has sent, over all its connections."""
         return self._sent
 
-    async def _call(self, *args: Any, **options: Any) -> Any:
+    async def _call_now(self, *args: Any, **options: Any) -> Any:
         check_in_trio("the client of the controllers")
         manifest = self._manifest()  # the controllers may have changed
         async with shared_or_new_rpc_client(manifest) as rpc:
