@@ -57,7 +57,7 @@ def test_an_unfinished_copy_at_the_owner_fails_the_change_that_left_it(shardkv_s
         with pytest.raises(
             AssertionError, match=r"configuration 2 gives shard \d to group (\d), .* staging at group \1"
         ):
-            await cluster.churn(0)
+            await cluster.churn(1)
 
     shardkv_sim(body)
 

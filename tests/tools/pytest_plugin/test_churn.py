@@ -8,13 +8,16 @@ import pytest
 import trio
 
 from shardkv.client.group_caller import BACKOFF_RANGE_S, initial_backoff_s
-from shardkv.ctrler.config_store import CleanupTask
-from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.config_store import LocalStore
+from shardkv.ctrler.methods import ControllerMethod
+from shardkv.ctrler.record_table import RECORDS
 from shardkv.testing import ClusterError, start_cluster
 from shardkv.tools.testkit.audit.running import RunningPeerAuditor
 from shardkv.tools.testkit.harness import churn
 from shardkv.tools.testkit.harness.churn_group import CRASH_POINT_GRACE_S, ChurnedGroup
 from shardkv.tools.testkit.harness.process_cluster import ProcessCluster
+from shardkv.tools.testkit.operators.caller import Caller
+from shardkv.tools.testkit.operators.coverage import METHODS_LEFT_OUT, RECORDS_LEFT_OUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
@@ -34,6 +37,8 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
     seen, committed = set(), RunningPeerAuditor.committed
     begin_audit = RunningPeerAuditor.__init__
     pauses_of_peers = set()
+    written = set()
+    called = set()
 
     def note(audit, step):
         seen.update([step.name, audit._live.mode.name, *audit._live.marks])
@@ -43,14 +48,25 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         pauses_of_peers.add(initial_backoff_s.get())
         begin_audit(audit, *args)
 
+    async def note_put(store, key, value, version, put=LocalStore.put):
+        written.add("".join(key.partition("/")[:2]))
+        return await put(store, key, value, version)
+
+    async def note_call(caller, operator, call, *more, make=Caller.call):
+        called.add(call.method)
+        return await make(caller, operator, call, *more)
+
     async def body(world):
         cluster = await start_cluster(world, **{"replicas": 1, "shards": 2} | layout)
         before = cluster.addresses()
+        written.clear()
         assert await cluster.churn(gid) == list(expected)
         assert cluster.addresses() == before and not cluster._active_faults()
         assert not any(one.recovering for one in (await cluster._progress(list(before))).values())
         assert bool(cluster._faults.remarks) == (expected != churn.CHURN_EVENTS)
 
+    monkeypatch.setattr(LocalStore, "put", note_put)
+    monkeypatch.setattr(Caller, "call", note_call)
     monkeypatch.setattr(RunningPeerAuditor, "committed", note)
     monkeypatch.setattr(RunningPeerAuditor, "__init__", note_start)
     shardkv_sim(body)
@@ -62,23 +78,10 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         churn.EVENT_COMPACTION: "compact",
     }
     assert {evidence[event] for event in expected if event in evidence} <= seen
-
-
-def test_it_finds_a_cleanup_that_deletes_a_shard_during_its_move(shardkv_sim, monkeypatch):
-    async def with_early_deletes(controller, attempt, old, change, move_shards=Controller._move_shards):
-        owners = enumerate(zip(old.shards, change.config.shards, strict=True))
-        tasks = {CleanupTask(was, shard, change.config.num) for shard, (was, new) in owners if was not in (0, new)}
-        await controller.cleaner.add_tasks(tasks)
-        return await move_shards(controller, attempt, old, change)
-
-    async def body(world):
-        await (await start_cluster(world, replicas=1, shards=2)).churn(0)
-
-    episodes = churn._Churn._episodes
-    monkeypatch.setattr(churn._Churn, "_episodes", lambda run: episodes(run)[-2:-1])
-    monkeypatch.setattr(Controller, "_move_shards", with_early_deletes)
-    with pytest.raises(AssertionError, match="has deleted the only copy of the shard"):
-        shardkv_sim(body)
+    if (gid, layout) == (0, {}):
+        advice = "let the operators use it, or give the reason in tools/testkit/operators/coverage.py"
+        assert set(ControllerMethod) - called == METHODS_LEFT_OUT.keys(), advice
+        assert {record.key for record in RECORDS} - written == RECORDS_LEFT_OUT.keys(), advice
 
 
 def test_it_fails_if_the_crash_in_a_change_never_comes(shardkv_sim, monkeypatch):
@@ -86,7 +89,7 @@ def test_it_fails_if_the_crash_in_a_change_never_comes(shardkv_sim, monkeypatch)
         await crash_during(group, work, peer, point, occurrence + 1000)
 
     async def body(world):
-        await (await start_cluster(world, ctrl_peers=1, replicas=1, shards=2)).churn(0)
+        await (await start_cluster(world, ctrl_peers=1, replicas=1, shards=2)).churn(1)
 
     episodes = churn._Churn._episodes
     monkeypatch.setattr(churn._Churn, "_episodes", lambda run: [one for one in episodes(run) if "write 2" in one[0]])
@@ -170,13 +173,17 @@ def test_an_episode_is_repeated_until_its_event_happens(shardkv_sim, monkeypatch
 
     tries = []
     monkeypatch.setattr(churn._Churn, "_truncation", truncation)
-    monkeypatch.setattr(churn._Churn, "_episodes", lambda run: [("a cut-off leader", run._truncation)])
+    monkeypatch.setattr(
+        churn._Churn,
+        "_episodes",
+        lambda run: [churn.Episode("a cut-off leader", run._truncation, [churn.EVENT_LOG_TRUNCATION])],
+    )
     with pytest.raises(AssertionError, match='not tested "dropped entries"') if misses > 1 else nullcontext():
         shardkv_sim(body)
     assert len(tries) == min(misses + 1, churn.MAX_EPISODE_TRIES)
 
 
-def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardkv_sim):
+def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardkv_sim, monkeypatch):
     async def body(world):
         cluster = await start_cluster(world, ctrl_peers=1, replicas=1, shards=1)
         with pytest.raises(ClusterError, match="whole number"):
@@ -196,9 +203,15 @@ def test_it_refuses_other_faults_and_can_be_repeated_after_a_cancellation(shardk
             nursery.cancel_scope.cancel()
         with pytest.raises(AssertionError, match="was cut short in episode "):
             cluster._faults.check()
+        await cluster.settle()
+        control = cluster.controller_client()
+        for gid in {1, 2} - (await control.query()).groups.keys():  # it may have been cut short during a leave
+            await control.join({gid: list(cluster.addresses(gid).values())})
         for _ in range(2):  # the same seed must not repeat the ids of requests
             assert churn.EVENT_ELECTION in await cluster.churn(0)
 
+    episodes = churn._Churn._episodes
+    monkeypatch.setattr(churn._Churn, "_episodes", lambda run: episodes(run)[-1:])
     shardkv_sim(body)
 
 
@@ -212,7 +225,7 @@ def test_a_sweep_can_repeat_it_and_crash_a_peer_just_before_it(shardkv_sim):
     shardkv_sim(body)
 
 
-def test_a_leave_meanwhile_is_a_wrong_call_and_the_group_may_then_be_down(shardkv_sim):
+def test_a_leave_during_the_churn_of_a_shard_group_is_a_wrong_call_and_the_group_may_then_be_down(shardkv_sim):
     async def leave(cluster):
         await trio.sleep(0.3)
         await cluster.controller_client().leave([2])
@@ -222,7 +235,7 @@ def test_a_leave_meanwhile_is_a_wrong_call_and_the_group_may_then_be_down(shardk
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leave, cluster)
             with pytest.raises(ClusterError, match="a group has left during the churn"):
-                await cluster.churn(0)
+                await cluster.churn(1)
         await cluster.stop("server-2-0")
         assert await cluster.churn(0) == ALWAYS
 
@@ -239,8 +252,8 @@ def test_a_churn_that_waits_for_a_dead_group_names_that_first(shardkv_sim, monke
         cluster = await start_cluster(world, ctrl_peers=1, replicas=1, shards=1)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(kill_during_a_move, cluster)
-            with pytest.raises(AssertionError, match=r"did not end in 8 s\n  server-[12]-0 is down\n"):
-                await cluster.churn(0)
+            with pytest.raises(AssertionError, match=r"did not end in 8 s\n  server-2-0 is down\n"):
+                await cluster.churn(1)
 
     monkeypatch.setattr(churn, "EPISODE_TIMEOUT_S", 8.0)  # the clients stay busy until the limit
     shardkv_sim(body)

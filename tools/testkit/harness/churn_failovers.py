@@ -108,14 +108,13 @@ class Failovers:
             away = {Away.SOURCE: plan.source, Away.TARGET: plan.target}.get(situation.away)
             leader = self.operators.caller.leader
             async with AsyncExitStack() as absence:
-                if situation.point is None:
-                    await absence.enter_async_context(self._without_group(away))
-                    await self._begin_held_change(situation, plan.change)
-                    has_struck = True
-                else:
-                    has_struck = await self._begin_until_paused(plan.change, leader, situation.point)
                 with self._resuming(leader):
-                    if situation.point is not None:
+                    if situation.point is None:
+                        await absence.enter_async_context(self._without_group(away))
+                        await self._begin_held_change(situation, plan.change)
+                        has_struck = True
+                    else:
+                        has_struck = await self._begin_until_paused(plan.change, leader, situation.point)
                         await absence.enter_async_context(self._without_group(away))
                     await self._replace_leader(situation, plan.change, leader)
                 if away is None:
