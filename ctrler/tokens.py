@@ -21,8 +21,8 @@ async def change_tokens(records: Records, change: Callable[[dict[str, Grant]], N
 
     Raises `Refused` if `change` does, or if there would be more than `TOKENS_MAX`.
     """
-    # A client repeats a request whose reply is late. If a repeated grant could lose the race for the record against the
-    # withdrawal that follows it, its retry would bring the token back. So the changes take turns, in their order.
+    # A client repeats a request whose reply is late. If such a repeat could lose the race for the record against the
+    # client's next request, its retry would undo that one. So the changes take turns, in their order.
     async with records.token_turn:
         while True:
             value, version = await records.get(TOKENS_KEY)

@@ -293,3 +293,17 @@ def test_a_repeated_grant_does_not_bring_back_the_token_that_was_withdrawn_after
             assert not await client.tokens()
 
     simulate(body, seed=1)
+
+
+def test_a_grant_that_arrives_again_after_its_withdrawal_is_refused() -> None:
+    async def body(world: SimWorld) -> None:
+        client = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)).controller_client()
+        first = Token(bytes(TOKEN_BYTES))
+        await client.grant("app", first, Role.READ)
+        await client.withdraw("app")
+        with pytest.raises(Refused, match="was revoked"):
+            await client.grant("app", first, Role.READ)
+        await client.grant("app", second := Token(b"2" * TOKEN_BYTES), Role.READ)
+        assert [grant.verifier for grant in await client.tokens()] == [second.verifier]
+
+    simulate(body, seed=1)
