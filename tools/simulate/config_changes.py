@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection
+from functools import partial
 from random import Random
 
 import trio
@@ -44,10 +45,13 @@ class SimOperators:
 
     async def begin(self) -> None:
         """Read the first configuration."""
-        caller = Caller(self._cluster._operator_connections(), lambda: self._cluster.addresses(0))
-        caller.has_duplicates = self._params.net.duplicate > 0
+        cluster = self._cluster
+        caller = Caller(cluster._operator_connections(), partial(cluster.addresses, 0), self._format_now)
         self.operators = await Operators.begin(caller, Planner(self._rng, self._rng, self._groups), self._rng)
         self.operators.is_disturbed = self._has_begun = True
+
+    def _format_now(self) -> str:
+        return f"{self._cluster._world.now():.3f} s"
 
     def _groups(self) -> dict[int, tuple[str, ...]]:
         return {gid: self._cluster._servers(gid) for gid in self._cluster._groups if gid not in self._gone()}

@@ -92,10 +92,10 @@ def test_the_tests_own_moves_tokens_keys_and_groups_survive_it(shardkv_sim, monk
         while True:
             assert list((await control.query()).groups) == [1, 2]
             await control.move(0, 1 + len(names) % 2)
+            await control.move(0, 2 - len(names) % 2)
             with trio.CancelScope(shield=True):
                 await control.grant(name := f"own-{len(names)}", Token(bytes([len(names)]) * TOKEN_BYTES), Role.READ)
                 names.append(name)
-            await trio.sleep(0.1)
 
     async def body(world):
         cluster = await start_cluster(world, replicas=1, shards=2)
@@ -110,7 +110,7 @@ def test_the_tests_own_moves_tokens_keys_and_groups_survive_it(shardkv_sim, monk
         assert list((await control.query()).groups) == [1, 2]
         assert (await kv.get("own")).value == b"value"
 
-    play_only(monkeypatch, LEAVE, FROZEN_MOVE, replace(LEAVE, method=ControllerMethod.JOIN))
+    play_only(monkeypatch, LEAVE, HELD_MOVE, FROZEN_MOVE, replace(LEAVE, method=ControllerMethod.JOIN))
     shardkv_sim(body)
 
 

@@ -27,7 +27,7 @@ What these use:
     damage              chooses the record in which a bit is flipped
     kept_connections    lets the calls of a churn share their connections to real peers
     late_workload       notices a workload that has begun only after the faults were over
-    membership_gate     holds a test's own changes back while a churn has removed a group
+    membership_gate     holds a test's own changes back while a churn has removed or paused a group
     progress            each peer's role and log positions, and which leader a majority follows
     shard_mover         moves shards during a workload, and checks the controllers' history
     snapshots           makes a group write a snapshot now

@@ -107,7 +107,8 @@ class ConfigChangeCheck:
             status = await control.status()
             if status["next"] != status["current"]:  # the test's own, which it may want to find running
                 return status["current"], f"change {status['next']} had not ended"
-            if status["cleaned"] == status["current"] and not status["left"]:
+            left = [gid for gid in status["left"] if not self._cleaned_groups or int(gid) in self._cleaned_groups]
+            if status["cleaned"] == status["current"] and not left:
                 return status["current"], ""
             if trio.current_time() >= until or self._cluster._active_faults():
                 return status["current"], "a cleanup was pending"

@@ -17,9 +17,11 @@ import trio
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.methods import ControllerMethod
+from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.testkit.harness.change_check import ConfigChangeCheck
 from shardkv.tools.testkit.harness.churn_group import ChurnClusterProtocol, ChurnedGroup
 from shardkv.tools.testkit.harness.churn_situations import Away, Cancel, Fault, Point, Situation
+from shardkv.tools.testkit.harness.fault_log import now_ms
 from shardkv.tools.testkit.operators.caller import Caller, Connections
 from shardkv.tools.testkit.operators.changes import Change, Planner
 from shardkv.tools.testkit.operators.outcomes import Absence
@@ -77,7 +79,7 @@ class Failovers:
 
     async def begin(self, connections: Connections) -> None:
         """Let the operators read the configuration, and measure the shards."""
-        caller = Caller(connections, partial(self._cluster.addresses, 0))
+        caller = Caller(connections, partial(self._cluster.addresses, 0), lambda: format_time(now_ms()))
         planner = Planner(self._rng, self._cluster._workload_rng(), self._addresses_of_leaving_groups)
         self.operators = await Operators.begin(caller, planner, self._rng)
         self.operators.peers_of = self._cluster.addresses
@@ -103,7 +105,8 @@ class Failovers:
     async def play(self, situation: Situation, interlude: Interlude | None) -> bool:
         """Play a situation, with an episode of Raft in its middle. Return False if the leader has missed its point."""
         __tracebackhide__ = True
-        async with self._restoring_groups(may_leave=situation.method is not ControllerMethod.MOVE):
+        may_leave = situation.method is not ControllerMethod.MOVE
+        async with self._restoring_groups(may_leave=may_leave, may_pause=situation.away is not Away.NEITHER):
             plan = await self._plan(situation.method)
             away = {Away.SOURCE: plan.source, Away.TARGET: plan.target}.get(situation.away)
             leader = self.operators.caller.leader
@@ -132,7 +135,7 @@ class Failovers:
     async def play_alone(self, interlude: Interlude) -> None:
         """Play an episode of Raft while no change runs. Then let the controller that it has harmed make one."""
         __tracebackhide__ = True
-        async with self._restoring_groups(may_leave=False):
+        async with self._restoring_groups(may_leave=False, may_pause=False):
             await self._play_interlude(interlude)
             await self._hand_over(self._group.started_last)
             await self.operators.play_round(changes=True)
@@ -204,9 +207,11 @@ class Failovers:
         """Begin a change that waits for a missing group, and make calls whose answers the next fault follows at once."""
         self.operators.send(change)
         self.obstacle = f"{change} did not begin"
-        while not (change.num or change.outcome):
+        while not change.outcome:
             await trio.sleep(STATUS_PAUSES_S[0])
-            await self.operators.read_request(change)
+            status = await self.operators.read_status()
+            if status["next"] != status["current"]:  # if another client was faster, this change waits behind that one
+                break
         await self.operators.play_round(changes=not situation.is_abandoned, spared=change)
         if self._rng.random() < 0.5:
             await self.operators.cancel(change)
@@ -348,15 +353,16 @@ class Failovers:
     # --- the end of a situation --------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _restoring_groups(self, *, may_leave: bool) -> AsyncIterator[None]:
+    async def _restoring_groups(self, *, may_leave: bool, may_pause: bool) -> AsyncIterator[None]:
         """Let the operators send changes during the block, with `may_leave` also joins and leaves. Afterwards let
         the groups join again that have left."""
         __tracebackhide__ = True
         operators = self.operators
-        async with self._cluster._gate.closed() if may_leave else nullcontext(False) as is_alone:
+        # A change of the test's own could be refused for a group that has left, or cancelled for one that is paused.
+        async with self._cluster._gate.closed() if may_leave or may_pause else nullcontext(False) as is_alone:
             await self._wait_for_status(lambda status, num: status["current"] >= num)
             self._members = (await operators.read_routing()).groups.keys()
-            self._leaving_groups = sorted(self._members & {*self._cluster._gids()}) if is_alone else ()
+            self._leaving_groups = sorted(self._members & {*self._cluster._gids()}) if is_alone and may_leave else ()
             async with operators.sending_changes():
                 yield
             for gid in self._leaving_groups:
@@ -377,8 +383,11 @@ class Failovers:
         self.operators.check()
         self.obstacle = ""
         # Now, because the next move of a shard would erase the traces.
-        if violations := (await self._check.run(cleaned_groups=self._members)).violations:
-            raise AssertionError("\n".join(violations))
+        found = await self._check.run(cleaned_groups=self._members)
+        if found.violations:
+            raise AssertionError("\n".join(found.violations))
+        remarks = self._cluster._faults.remarks
+        remarks += [remark for remark in found.remarks if remark not in remarks]
 
     async def _wait_until_clean(self) -> None:
         def is_clean(status: Mapping[str, Any], num: int) -> bool:

@@ -83,20 +83,21 @@ class _Attempt(ControllerClient):
 
 
 class Caller:
-    """The sender of all operators' calls. `controllers()` returns the current addresses, by name."""
+    """The sender of all operators' calls. `controllers()` returns the current addresses by name, and `now()` the time
+    for a report."""
 
-    def __init__(self, connections: Connections, controllers: Callable[[], Mapping[str, str]]) -> None:
+    def __init__(
+        self, connections: Connections, controllers: Callable[[], Mapping[str, str]], now: Callable[[], str]
+    ) -> None:
         self._connections = connections
         self.controllers = controllers
         self._events = count(1)
-        self._began = trio.current_time()
+        self._now = now
         self.leader = ""
         """The controller that has answered last."""
         self._leader_found = trio.Event()
         self.queried_at: dict[str, float] = {}
         """For each controller, the start of the last QUERY that it has answered or passed on to the leader."""
-        self.has_duplicates = False
-        """Whether the network may deliver a request twice, so that even an answered one can take effect again."""
         self._attempts: dict[trio.CancelScope, str] = {}
         """The attempts in progress, each with its controller."""
         self.across_failovers: Counter[ControllerMethod] = Counter()
@@ -174,11 +175,9 @@ class Caller:
     ) -> tuple[T | Refused | NoKey, Answer]:
         is_for_peers = METHODS[call.method].role is Role.PEER
         rpc = self._connections.as_peer if is_for_peers else self._connections.as_operator
-        asked = Answer(operator, call.question, controller, self.moment(), FOREVER, self._now_s(), "nothing")
+        asked = Answer(operator, call.question, controller, self.moment(), FOREVER, "some time", "nothing")
         queried_at = self.queried_at.get(controller, 0)
         result: T | Refused | NoKey
-        if self.has_duplicates:
-            on_loss(asked)
         try:
             result = await call.send(_Attempt(rpc, self.controllers()[controller], timeout_s))
         except (Refused, NoKey) as error:
@@ -194,11 +193,8 @@ class Caller:
             raise
         self._note_query(call.method, asked)
         start = queried_at if call.method in _WITHOUT_A_MAJORITY else asked.start
-        return result, asked._replace(start=start, end=self.moment(), at_s=self._now_s())
+        return result, asked._replace(start=start, end=self.moment(), time=self._now())
 
     def _note_query(self, method: ControllerMethod, asked: Answer) -> None:
         if method is ControllerMethod.QUERY:
             self.queried_at[asked.controller] = max(asked.start, self.queried_at.get(asked.controller, 0))
-
-    def _now_s(self) -> float:
-        return trio.current_time() - self._began

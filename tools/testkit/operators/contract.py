@@ -32,7 +32,7 @@ CLEANUP = Subject("the cleanup", "a cleanup that is done stays done")
 REPAIRS = Subject("the repairs", "only an operator's command repairs a cluster")
 HISTORY_PROMISE = "the history never changes"
 REQUEST_PROMISE = "a request is carried out at most once, and keeps its outcome"
-TOKEN_PROMISE = "a token is accepted from its grant until its withdrawal, and never after it"
+TOKEN_PROMISE = "a token is listed from its grant until its withdrawal, and never after it"
 _CANCELLED_CHANGE = re.compile(r"change (\d+) was cancelled")
 
 
@@ -220,6 +220,16 @@ class Contract:
         """Add a claim about one of the operators' tokens."""
         self.log.claim(answer, Subject(f"the token {name}", TOKEN_PROMISE), claim, is_listed)
 
+    def _claim_grant(self, answer: Answer, grant: Grant) -> None:
+        subject = Subject(f"the role and hash of {grant.name}", "a token keeps the role and the hash of its grant")
+        words = f"{grant.name} has the role {grant.role.name.lower()} and the hash {grant.verifier.hex()[:16]}"
+        self.log.claim_fact(answer._replace(reply=words), subject, (grant.role, grant.verifier))
+
+    def granted(self, answer: Answer, grant: Grant) -> None:
+        """Note the answer to GRANT."""
+        self.claim_token(answer._replace(reply="it is granted"), grant.name, Claim.GRANTED)
+        self._claim_grant(answer, grant)
+
     def withdrawn(self, answer: Answer, name: str, result: object) -> None:
         """Note the answer to WITHDRAW."""
         if isinstance(result, Refused):
@@ -235,7 +245,7 @@ class Contract:
         for name, withdrawn_at in self.tokens.items():
             if name in listed:
                 self.claim_token(answer, name, Claim.LISTED, True)
-                self.log.claim_fact(answer, Subject(f"the role and hash of {name}", TOKEN_PROMISE), listed[name][:3])
+                self._claim_grant(answer, listed[name])
             elif withdrawn_at is None or withdrawn_at > answer.start:  # otherwise the claim could not be wrong
                 self.claim_token(answer, name, Claim.LISTED, False)
 

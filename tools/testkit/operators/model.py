@@ -35,14 +35,12 @@ class Answer(NamedTuple):
     controller: str
     start: float
     end: float
-    at_s: float
-    """The time of the answer, in seconds since the operators began."""
+    time: str
+    """The time of the answer, for a report."""
     reply: str = ""
 
     def __str__(self) -> str:
-        return (
-            f"at {self.at_s:.3f} s, {self.operator} asked for {self.question}, and {self.controller} said: {self.reply}"
-        )
+        return f"at {self.time}, {self.operator} asked for {self.question}, and {self.controller} said: {self.reply}"
 
 
 def format_broken_promise(promise: str, answers: Iterable[Answer | str]) -> str:

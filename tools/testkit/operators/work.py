@@ -46,7 +46,8 @@ Errand = Callable[[str, str], Awaitable[object]]
 class Operators:
     """Three operators, who share what they know. Create them with `begin`.
 
-    `check_outcomes` explains `is_disturbed`.
+    `is_disturbed` says that the network may deliver a request long after its repeat, and that changes may fail for the
+    reasons in `check_outcomes`.
     """
 
     def __init__(self, caller: Caller, planner: Planner, rng: Random, first: ShardConfig) -> None:
@@ -237,10 +238,16 @@ class Operators:
     async def _change_token(
         self, operator: str, first: str, call: Call[Any], name: str, claim: Claim
     ) -> tuple[Any, Answer]:
-        def note_loss(lost: Answer) -> None:
-            self.contract.claim_token(lost, name, claim)
-
-        return await self.caller.call(operator, call, first, note_loss)
+        lost: list[Answer] = []
+        try:
+            result, answer = await self.caller.call(operator, call, first, lost.append)
+            if lost and not self.is_disturbed:  # one of the attempts has taken effect by now, and none arrives later
+                answer = answer._replace(start=lost[0].start)
+                lost.clear()
+            return result, answer
+        finally:
+            for attempt in lost:
+                self.contract.claim_token(attempt, name, claim)
 
     async def _grant(self, operator: str, first: str) -> None:
         name = f"{TOKEN_PREFIX}{self.planner.ids.getrandbits(48):012x}"
@@ -250,7 +257,7 @@ class Operators:
         call = Call(ControllerMethod.GRANT, f"the grant of {name}", lambda control: control.grant(name, token, role))
         result, answer = await self._change_token(operator, first, call, name, Claim.GRANTED)
         if result is None:  # otherwise the test's own tokens fill the list
-            self.contract.claim_token(answer._replace(reply="it is granted"), name, Claim.GRANTED)
+            self.contract.granted(answer, Grant(name, token.verifier, role, 0))
             self._granted.append(name)
 
     async def _withdraw_one(self, operator: str, first: str) -> None:

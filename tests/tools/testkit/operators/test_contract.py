@@ -39,7 +39,7 @@ class Story:
 
     def answer(self, **fields):
         number = next(self._numbers)
-        return Answer("operator", "it", f"peer-{number}", 10 * number, 10 * number + 1, 0.0)._replace(**fields)
+        return Answer("operator", "it", f"peer-{number}", 10 * number, 10 * number + 1, "noon")._replace(**fields)
 
     def query(self, current, following=None, **fields):
         self.contract.read_routing(self.answer(**fields), Routing(current, following, {1: ("a",), 2: ("b",)}))
@@ -112,6 +112,7 @@ async def test_what_right_controllers_may_say_passes(tell):
         (lambda s: (s.status(), s.status(cleaned=0)), "stays done", [1, 2]),
         (lambda s: (s.grant(), s.tokens(APP), s.withdraw(), s.tokens(APP)), "never after it", [3, 4]),
         (lambda s: (s.grant(), s.tokens()), "from its grant", [1, 2]),
+        (lambda s: (s.contract.granted(s.answer(), APP), s.tokens(APP._replace(role=Role.ADMIN))), "role", [1, 2]),
         (lambda s: s.ended(Refused("no")), "a valid change fails only", [1]),
         (lambda s: s.ended(CANCELLED), "a valid change fails only", [1]),
         (lambda s: (s.ended(2), s.query(STAYED)), "has done what was asked", [0, 1, 2]),
