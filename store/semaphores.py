@@ -67,7 +67,8 @@ def remove_unused_semaphores_below(folder: Path) -> None:
     """Remove unused semaphores as `remove_unused_semaphores` does, for each database at any depth below `folder`. The
     folder need not exist."""
     if HAS_SEMAPHORES:
-        _remove_unused([Path(directory, LOCK_FILE) for directory, _, files in os.walk(folder) if LOCK_FILE in files])
+        folders = os.walk(folder)  # tidy: a semaphore that is missed only stays
+        _remove_unused([Path(directory, LOCK_FILE) for directory, _, files in folders if LOCK_FILE in files])
 
 
 def remove_all_unused_semaphores() -> None:

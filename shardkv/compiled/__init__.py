@@ -57,7 +57,7 @@ def files_covered_by_digest() -> list[Path]:
     return sorted(
         path
         for folder in ("", "wire", "machine", "peer", "store", "raftlog", "raftlog/net")
-        for path in (PACKAGE_DIR / folder).glob("*.py")
+        for path in (PACKAGE_DIR / folder).glob("*.py")  # tidy: a missed source changes the digest
     )
 
 
@@ -79,7 +79,8 @@ def library_name(digest: str) -> str:
 def loadable_library_names() -> list[str]:
     """Return the file names of the compiled libraries that this Python can load: normally one, or none in a pure Python
     install."""
-    return [path.name for path in Path(__file__).parent.glob(f"*{EXTENSION_SUFFIXES[0]}")]
+    libraries = Path(__file__).parent.glob(f"*{EXTENSION_SUFFIXES[0]}")  # tidy: without them, the sources run
+    return [path.name for path in libraries]
 
 
 def version_text() -> str:

@@ -22,6 +22,7 @@ from typing import Any
 lazy import trio  # the readers of `inspect` use this module without it
 
 from shardkv.store.directory import chown_new_paths_like_parent, sync_directory, sync_file
+from shardkv.store.presence import children
 
 EXPORTS_DIR_NAME = "exports"
 """The folder of the exports, inside the peer's directory."""
@@ -32,9 +33,9 @@ EXPORT_TIMEOUT_S = 600.0
 
 
 def kept_exports(directory: Path) -> dict[int, Path]:
-    """List the exports in a peer's directory by index, the oldest first."""
+    """List the exports in a peer's directory by index, the oldest first. Raises `OSError`."""
     found = {}
-    for path in (directory / EXPORTS_DIR_NAME).glob("export-*.skv"):
+    for path in children(directory / EXPORTS_DIR_NAME, "export-*.skv"):
         number = path.stem.removeprefix("export-")
         if number.isascii() and number.isdecimal():
             found[int(number)] = path
@@ -72,7 +73,7 @@ class PreCompactionExporter:
         folder = self._directory / EXPORTS_DIR_NAME
         with chown_new_paths_like_parent(folder):
             folder.mkdir(0o700, exist_ok=True)
-        for leftover in (*folder.glob("*.new"), *folder.glob(UNFINISHED_EXPORT_FILE)):
+        for leftover in (*children(folder, "*.new"), *children(folder, UNFINISHED_EXPORT_FILE)):
             leftover.unlink()
         if max(kept_exports(self._directory), default=-1) < applied:
             made = folder / UNFINISHED_EXPORT_FILE

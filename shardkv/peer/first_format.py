@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, PEER_NAME_GLOB
-from shardkv.store.presence import exists, is_dir
+from shardkv.store.presence import children, exists, is_dir
 from shardkv.user_files import read_toml
 
 MIGRATION_WORK_DIR_NAME = "upgrade.unfinished"
@@ -94,10 +94,10 @@ def refuse_old_peer(directory: Path) -> None:
 
 def needs_migration(folder: Path) -> bool:
     """Return whether a cluster's directory has settings or data of the first release, or a migration that is not
-    finished."""
-    for path in (folder / MANIFEST_FILE, *folder.glob(f"{PEER_NAME_GLOB}.toml")):
+    finished. Raises `OSError`."""
+    for path in (folder / MANIFEST_FILE, *children(folder, f"{PEER_NAME_GLOB}.toml")):
         with suppress(OSError, ValueError):
             if is_old_settings(read_toml(path)):
                 return True
-    peers = (path for path in folder.glob(PEER_NAME_GLOB) if not path.suffix)
+    peers = (path for path in children(folder, PEER_NAME_GLOB) if not path.suffix)
     return exists(folder / MIGRATION_WORK_DIR_NAME) or any(map(is_old_peer, peers))

@@ -22,7 +22,7 @@ from shardkv.store.data_file import check_meta_and_pages_if_short, table_names
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, has_writer, sync_directory
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.presence import is_symlink
+from shardkv.store.presence import children, descendants, is_symlink
 
 _LEFTOVER_SUFFIX = ".leftover-"
 _LEFTOVER_NAME_PATTERN = re.compile(
@@ -50,7 +50,7 @@ def delete_leftovers_already_copied(directory: Path) -> None:
         sources = [
             leftover
             for database in installed
-            for leftover in directory.glob(f"{database.name}{_LEFTOVER_SUFFIX}*")
+            for leftover in children(directory, f"{database.name}{_LEFTOVER_SUFFIX}*")
             if not is_symlink(leftover)
             and is_source_of_rescued_copy(directory, database.name, leftover)
             and not has_writer(leftover)
@@ -84,5 +84,5 @@ def leftover_bytes_by_name(directory: Path) -> dict[str, int]:
     sizes = {}
     with suppress(OSError):  # somebody is deleting them
         for folder in sorted(path for path in directory.iterdir() if _LEFTOVER_NAME_PATTERN.fullmatch(path.name)):
-            sizes[folder.name] = sum(path.lstat().st_blocks * 512 for path in (folder, *folder.rglob("*")))
+            sizes[folder.name] = sum(path.lstat().st_blocks * 512 for path in (folder, *descendants(folder)))
     return sizes

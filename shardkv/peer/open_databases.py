@@ -20,6 +20,7 @@ from shardkv.peer.rescue_marker import file_fingerprint, write_marker
 from shardkv.places import RESCUED_PREFIX, UNFINISHED_RESCUE_PREFIX
 from shardkv.store.directory import device_and_inode_at, sync_directory
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import lexists
 from shardkv.store.rescue import check_copy_not_replaced, copy_databases
 
 
@@ -52,7 +53,7 @@ class DatabaseFileGuard:
         `OSError` or a `StoreError`, call it again: the next copy replaces what is left of this one."""
         target = self.directory / f"{RESCUED_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         unfinished = self.directory / f"{UNFINISHED_RESCUE_PREFIX}{os.getpid()}"
-        if not os.path.lexists(target):
+        if not lexists(target):
             self._own_copies.add(target)
         # Before the copy, so that a source which changes in any way from now on no longer counts as its source.
         sources = {engine.path.name: file_fingerprint(os.fstat(engine.files.data)) for engine in self._engines}

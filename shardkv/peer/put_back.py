@@ -72,7 +72,8 @@ class FoundDisk(NamedTuple):
 
 
 def find_disk(directory: Path) -> FoundDisk:
-    """Decide which files in a peer's directory are its disk, for its start and for all readers. Changes nothing."""
+    """Decide which files in a peer's directory are its disk, for its start and for all readers. Changes nothing.
+    Raises `OSError` if the directory or a rescued copy cannot be listed."""
     in_place = {kind: directory / kind for kind in DATABASE_KINDS}
     if not (copies := rescued_copies(directory)):
         return FoundDisk(in_place)

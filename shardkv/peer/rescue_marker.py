@@ -128,8 +128,10 @@ def _find_marked_database(copy: Path, kind: str, marked: object) -> Path:
 
 
 def is_sole_copy_and_marked(copy: Path) -> bool:
-    """Return whether this is the peer's only copy, and the marker vouches for it."""
-    return rescued_copies(copy.parent) == [copy] and bool(marked_databases(copy))
+    """Return whether this is the peer's only copy, and the marker vouches for it. False if that is unknown."""
+    with suppress(OSError):  # the advice for a copy in doubt is the careful one
+        return rescued_copies(copy.parent) == [copy] and bool(marked_databases(copy))
+    return False
 
 
 def put_back_advice(copy: Path) -> str:

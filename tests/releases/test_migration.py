@@ -34,6 +34,7 @@ from shardkv.tools.migration import new_peers, old_cluster
 from shardkv.tools.migration.old_rules import OldMachine, old_shard_of
 from shardkv.tools.serve import serve
 from tests.releases.stored import FIRST, HERE, call, expected, on_disk, unpack
+from tests.support.listings import failing_listing
 
 pytestmark = pytest.mark.real_starts
 
@@ -484,6 +485,40 @@ def test_a_result_that_lacks_a_key_is_not_used(cases, monkeypatch):
     batches = new_peers._batches
     monkeypatch.setattr(new_peers, "_batches", lambda rows: (batch[1:] for batch in batches(rows)))
     assert "the new peers do not have the" in refused(cases / "kvsrv")
+
+
+@pytest.fixture
+def taken_out(tmp_path):
+    """WORK/old of a run that was killed just before it decided. It has the only original of a peer."""
+    old = tmp_path.resolve() / MIGRATION_WORK_DIR_NAME / "old"
+    (old / "server-0-0").mkdir(parents=True)
+    (old / "server-0-0/data").write_text("original")
+    for name in ("cluster.toml", "server-0-0.toml", ".DS_Store", "../result"):
+        (old / name).touch()
+    return old
+
+
+def test_a_read_error_does_not_cost_the_original(taken_out, tmp_path):
+    with failing_listing(taken_out):
+        assert "Input/output error" in call("upgrade", "--dir", tmp_path, code=3)
+    migration._roll_back(tmp_path)
+    assert contents(tmp_path) == {"server-0-0/data": b"original"}
+    assert not taken_out.parent.exists()
+
+
+def test_a_listing_that_misses_the_original_does_not_cost_it(taken_out, tmp_path, monkeypatch):
+    monkeypatch.setattr(migration, "peer_paths", lambda *arguments: [])
+    monkeypatch.setattr(migration, "children", lambda folder: [])
+    with pytest.raises(OSError, match="not empty"):
+        migration._roll_back(tmp_path)
+    assert (taken_out / "server-0-0/data").exists()
+
+
+def test_an_unknown_folder_among_the_originals_is_named_and_kept(taken_out, tmp_path):
+    renamed = (taken_out / "server-0-0").rename(taken_out / "server-0-0.bak")
+    with pytest.raises(ClusterError, match=r"server-0-0\.bak is in the way"):
+        migration.migrate(tmp_path, print)
+    assert (renamed / "data").exists()
 
 
 def one_of_each_phase(kills):

@@ -390,7 +390,7 @@ def children_cpu_s() -> float:
 
 def last_log_line(folder: Path) -> str:
     """Return the last line of the first non-empty member log in `folder`, for an error message."""
-    for log in sorted(folder.glob("*.log")):
+    for log in sorted(folder.glob("*.log")):  # tidy: only for a message
         lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines()
         if lines:
             return lines[-1][-200:]

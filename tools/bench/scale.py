@@ -22,7 +22,7 @@ from typing import Any
 
 import trio
 
-from shardkv.store.presence import is_file
+from shardkv.store.presence import descendants, is_file
 from shardkv.tools.bench.kv import run_kv_benchmark
 from shardkv.tools.bench.recovery import measure_group_restart
 from shardkv.tools.bench.report import (
@@ -199,7 +199,7 @@ async def max_peer_sizes_mb(system: OurSystem) -> dict[str, float]:
 
 def _disk_bytes(folder: Path) -> int:
     """The bytes that the files under a directory take on the disk."""
-    return sum(512 * path.stat().st_blocks for path in folder.rglob("*") if is_file(path))
+    return sum(512 * path.stat().st_blocks for path in descendants(folder) if is_file(path))
 
 
 _SIZE_FIGURE_NAMES = ("memory_mb", "state_mb", "log_mb", "files_mb")

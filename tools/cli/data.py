@@ -49,7 +49,7 @@ _IF_VERSION_OPTION = click.option(
 def has_embedded_store(folder: Path) -> bool:
     """Return whether `folder` holds an embedded store: a directory `state` with an LMDB file in it. A `state` directory
     without one belongs to something else."""
-    return any((folder / "state").glob("*.mdb"))
+    return any((folder / "state").glob("*.mdb"))  # tidy: the search for a cluster then reports the error
 
 
 def run_with_client[T](

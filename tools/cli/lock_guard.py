@@ -124,7 +124,7 @@ class CommandProcesses:
             if self.command.returncode is None:  # /proc may hide it, if it runs as another user
                 found[self.command.pid] = os.getpgid(self.command.pid)
         children: dict[int, dict[int, int]] = defaultdict(dict)
-        for folder in Path("/proc").glob("[0-9]*"):
+        for folder in Path("/proc").glob("[0-9]*"):  # tidy: these are processes, not files
             with suppress(OSError, ValueError):  # it has ended meanwhile
                 parent, group, session = map(int, (folder / "stat").read_bytes().rpartition(b")")[2].split()[1:4])
                 if session in sessions and (parent != os.getpid() or self._is_of_command(folder)):

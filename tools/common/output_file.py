@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 from shardkv.store.directory import sync_directory, sync_file
+from shardkv.store.presence import lexists
 
 _UNSUPPORTED_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
 
@@ -19,7 +20,7 @@ def publish_new_file(temporary: Path, file: Path) -> None:
     try:
         os.link(temporary, file)  # a rename would replace a file
     except OSError:  # the name is taken, or the file system has no links
-        if os.path.lexists(file):
+        if lexists(file):
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(file)) from None
         temporary.rename(file)
     try:

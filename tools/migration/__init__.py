@@ -20,7 +20,8 @@ The rows are streamed. Only the sessions, and the effects of entries that the ol
 **The rule**: one rename decides. The result is built in WORK/new, and the old directories are then moved to WORK/old.
 While WORK/old exists, the next run moves them back and starts again: the old release may have run meanwhile. When it
 has been renamed to `before-upgrade`, the next run goes on moving the result into place. `cluster.toml` never goes
-missing, so no `up` of any release takes DIR for empty.
+missing, so no `up` of any release takes DIR for empty. WORK/old is never deleted with anything in it that may be an
+original.
 """
 
 from __future__ import annotations
@@ -38,8 +39,14 @@ from shardkv.peer.first_format import MIGRATION_WORK_DIR_NAME, is_old_peer, need
 from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.shell import command
-from shardkv.store.directory import OWNER_FILE, chown_new_paths_like_parent, sync_directory, sync_file
-from shardkv.store.presence import exists, is_dir, is_file, is_symlink
+from shardkv.store.directory import (
+    OWNER_FILE,
+    chown_new_paths_like_parent,
+    list_non_ignored_names,
+    sync_directory,
+    sync_file,
+)
+from shardkv.store.presence import children, descendants, exists, is_dir, is_file, is_symlink, lexists
 from shardkv.tools.cluster.errors import ClusterError, ProgressCallback
 from shardkv.tools.cluster.files.claim import GITIGNORE_FILE, PRE_MIGRATION_DATA_FOLDER_NAME, ignore_in_git
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
@@ -203,14 +210,14 @@ def _commit(folder: Path) -> None:
         if exists(path):
             sync_file(Path(shutil.copy(path, old)))
     sync_directory(old)
-    moved = [path for path in (*peer_paths(folder), folder / LOGS_FOLDER) if os.path.lexists(path)]
+    moved = [path for path in (*peer_paths(folder), folder / LOGS_FOLDER) if lexists(path)]
     links = _make_links_absolute(folder, moved)
     _move(moved, old)
     names = (
         PRE_MIGRATION_DATA_FOLDER_NAME if number == 1 else f"{PRE_MIGRATION_DATA_FOLDER_NAME}-{number}"
         for number in count(1)
     )
-    kept = next(folder / name for name in names if not os.path.lexists(folder / name))
+    kept = next(folder / name for name in names if not lexists(folder / name))
     result = "\n".join([(work / "result").read_text(encoding="utf-8"), *links])
     write_durably(work / "result", f"{result}\nthe original is in {kept}: delete it when you no longer need it")
     old.rename(kept)
@@ -222,7 +229,7 @@ def _make_links_absolute(folder: Path, moved: list[Path]) -> list[str]:
     """Make the links that lead out of `moved` absolute, so that they stay valid. Returns a line about each."""
     real = [path for path in moved if not is_symlink(path)]
     lines = []
-    for link in (*moved, *(inner for path in real for inner in sorted(path.rglob("*")))):
+    for link in (*moved, *(inner for path in real for inner in descendants(path))):
         if is_symlink(link) and not any(map((target := link.resolve()).is_relative_to, real)):
             if not link.readlink().is_absolute():
                 (new := folder / MIGRATION_WORK_DIR_NAME / "link").symlink_to(target)
@@ -242,18 +249,36 @@ def _roll_back(folder: Path) -> None:
         return
     (work / "result").unlink(missing_ok=True)  # before WORK/old goes: a result alone means that it was decided
     sync_directory(work)
-    _move([path for path in (*peer_paths(old), old / LOGS_FOLDER) if os.path.lexists(path)], folder)
+    _move([path for path in (*peer_paths(old), old / LOGS_FOLDER) if lexists(path)], folder)
+    if exists(old):  # a run may have been killed before it made this folder, or after it removed it
+        _remove_settings_copies(old)
+        old.rmdir()  # unlike `rmtree`, it fails if an original is still there
     shutil.rmtree(work)
     sync_directory(folder)
+
+
+def _remove_settings_copies(old: Path) -> None:
+    """Delete the copies of settings in WORK/old, and files such as `.DS_Store`. Raises `ClusterError`, and deletes
+    nothing, if anything else is there."""
+    copies = {old / MANIFEST_FILE, *peer_paths(old, ".toml")}
+    paths = children(old)
+    significant = list_non_ignored_names(old)
+    for path in paths:
+        is_disposable = path in copies or path.name not in significant
+        if not (is_disposable and is_file(path)):
+            raise ClusterError(f"{path} is in the way, and may be an only copy: move it out of {old.parent}, and retry")
+    for path in paths:
+        path.unlink()
 
 
 def _install_migrated_data(folder: Path) -> list[str]:
     work = folder / MIGRATION_WORK_DIR_NAME
     ignore_in_git(folder)
     (work / "new" / GITIGNORE_FILE).unlink(missing_ok=True)  # it would replace the user's
-    # Not `glob`, which takes a folder that cannot be read for an empty one.
-    migrated = (work / "new").iterdir() if exists(work / "new") else ()
+    migrated = children(work / "new")
     _move(sorted(migrated, key=lambda path: (path.name == MANIFEST_FILE, is_file(path))), folder)
+    if exists(work / "new"):  # a run that was killed may have removed it
+        (work / "new").rmdir()  # unlike `rmtree`, it fails if a new peer is still there
     lines = (work / "result").read_text(encoding="utf-8").splitlines()
     shutil.rmtree(work)
     sync_directory(folder)

@@ -16,7 +16,7 @@ from shardkv.places import (
     settings_file,
 )
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
-from shardkv.store.presence import exists
+from shardkv.store.presence import children, exists
 from shardkv.tools.cluster.files.settings import (
     CLUSTER_ID_BYTES,
     CONFIG_STORE_KINDS,
@@ -40,8 +40,8 @@ from shardkv.tools.migration.old_rules import (
 
 def peer_paths(folder: Path, suffix: str = "") -> list[Path]:
     """Return the paths in `folder` that are named after peers: their directories, or their settings files if `suffix`
-    is ".toml"."""
-    return sorted(path for path in folder.glob(PEER_NAME_GLOB) if path.suffix == suffix and parse_peer_name(path.stem))
+    is ".toml". Raises `OSError`."""
+    return [path for path in children(folder, PEER_NAME_GLOB) if path.suffix == suffix and parse_peer_name(path.stem)]
 
 
 def read_old_manifest(folder: Path) -> Manifest | None:

@@ -222,7 +222,8 @@ def read_manifest(folder: Path) -> Manifest | None:
     """Read the manifest of the cluster in `folder`, or return None if there is none. Raises `SettingsError`."""
     path = folder / MANIFEST_FILE
     if not exists(path) and not exists(folder / MIGRATION_WORK_DIR_NAME):
-        for directory in (folder.absolute(), *sorted(folder.glob(PEER_NAME_GLOB))):
+        peers = sorted(folder.glob(PEER_NAME_GLOB))  # tidy: only for advice; `up` lists the folder itself
+        for directory in (folder.absolute(), *peers):
             if is_old_peer(directory):  # imported, or gathered without the settings
                 raise SettingsError(upgrade_advice(directory))
         return None
@@ -260,7 +261,7 @@ def need_manifest(folder: Path) -> Manifest:
             advice = "it holds an embedded store or one peer's data, and this command needs a cluster's directory"
         elif whose := file_ownership_hint(folder):
             advice = f"it may hold an embedded store{whose}"
-        elif any(folder.glob(PEER_NAME_GLOB + ".toml")):  # `up` would refuse these, too
+        elif any(folder.glob(PEER_NAME_GLOB + ".toml")):  # tidy: only for advice; `up` would refuse these, too
             advice = "it has the files of peers, so put that file back, or name another --dir"
         raise SettingsError(f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): {advice}")
     return manifest

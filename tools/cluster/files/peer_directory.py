@@ -28,7 +28,7 @@ from shardkv.store.directory import (
 )
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
-from shardkv.store.presence import exists, is_dir, is_symlink
+from shardkv.store.presence import exists, is_dir, is_symlink, lexists
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster.files.claim import REPLACED_DATA_SUBFOLDER, REPLACED_PEER_SUFFIX
 from shardkv.tools.common.failure import warn
@@ -170,7 +170,7 @@ def set_aside_path(directory: Path) -> Path:
     if not stays and os.geteuid() == 0 and exists(directory):  # a new directory would have another owner
         stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)
     place = directory / REPLACED_DATA_SUBFOLDER if stays else directory.with_name(directory.name + REPLACED_PEER_SUFFIX)
-    if os.path.lexists(place) and (is_symlink(place) or not is_dir(place) or not _has_only_peer_owned_paths(place)):
+    if lexists(place) and (is_symlink(place) or not is_dir(place) or not _has_only_peer_owned_paths(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
     return place
 
@@ -181,7 +181,7 @@ def set_aside(directory: Path) -> None:
         return
     place = set_aside_path(directory)
     # A move into the directory that was interrupted goes on, so that one disk stays in one place.
-    is_begun = place.parent == directory and not any(os.path.lexists(place / entry.name) for entry in entries)
+    is_begun = place.parent == directory and not any(lexists(place / entry.name) for entry in entries)
     if not is_begun or (entries[0].name == "log" and _peer_owned_paths(place)):
         rotate_old_copies(place)
     if place.parent != directory:
@@ -207,7 +207,8 @@ def rotate_old_copies(place: Path) -> None:
     older[number] = place.rename(place.with_name(f"{name}{dot}{number}.{ending}"))
     sync_directory(place.parent)
     for _, one in sorted(older.items()):
-        size = sum(file.lstat().st_blocks * 512 for file in one.rglob("*"))
+        files = one.rglob("*")  # tidy: only for a size in a warning
+        size = sum(file.lstat().st_blocks * 512 for file in files)
         warn(f"an older copy is kept until you delete it: {one} ({size / (1 << 20):,.1f} MiB)")
 
 

@@ -25,7 +25,7 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied
 from shardkv.shell import command
 from shardkv.store.directory import sync_directory
-from shardkv.store.presence import exists
+from shardkv.store.presence import children, exists
 from shardkv.tools.cluster.errors import ClusterError, WrongCall, explain_outcome_on_interrupt
 from shardkv.tools.cluster.files.claim import REMOVED_PEER_SUFFIX
 from shardkv.tools.cluster.files.peer_directory import (
@@ -107,7 +107,7 @@ class _MemberAndFileChange(MemberChange):
         if manifest.local:
             for gid in [self.gid] if self.gid else manifest.groups:
                 manifest.write_settings(folder, gid, cluster.routes)
-            for name in {path.stem for path in folder.glob(f"{peer_name(self.gid, 0)[:-1]}*.toml")}:
+            for name in {path.stem for path in children(folder, f"{peer_name(self.gid, 0)[:-1]}*.toml")}:
                 if (numbers := parse_peer_name(name)) is not None and _is_removed(found, numbers[1]):
                     _archive_peer_files(folder, name)
 

@@ -12,7 +12,7 @@ import trio
 
 from shardkv.peer.members import GroupMembers, find_members
 from shardkv.places import MANIFEST_FILE, PEER_NAME_PREFIX
-from shardkv.store.presence import exists
+from shardkv.store.presence import children, exists
 from shardkv.tools.cluster.files.manifest import GroupSpec, Manifest, need_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.remote.peer_calls import open_rpc_client, running_peer_rows
@@ -47,7 +47,7 @@ def refuse_files_of_unlisted_group(folder: Path, manifest: Manifest, gid: int) -
     """Raise `SettingsError` if `folder` has files of a group `gid` that `cluster.toml` does not list. Call this before
     creating a group."""
     if gid not in manifest.groups:
-        for path in sorted(folder.glob(f"{PEER_NAME_PREFIX}{gid}-*")):
+        for path in children(folder, f"{PEER_NAME_PREFIX}{gid}-*"):
             if path.suffix == ".toml" or exists(path / "log"):
                 raise SettingsError(
                     f"{path} exists, but {MANIFEST_FILE} has no group {gid}: put the newest {MANIFEST_FILE} back, or take "

@@ -22,6 +22,7 @@ from shardkv.places import (
 )
 from shardkv.shell import command
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE, list_non_ignored_names
+from shardkv.store.presence import children
 from shardkv.tools.cluster.files.claim import (
     PRE_MIGRATION_DATA_FOLDER_NAME,
     REMOVED_PEER_SUFFIX,
@@ -130,7 +131,7 @@ class _ScopeBuilder:
         if peers or folders[0].local:  # the peers belong right here, so those further down are not read
             # A folder with only settings has no disk that would be left unread. Nor has the original that a
             # migration keeps: all of its data is in the peers.
-            kept = set(path.glob(f"{PRE_MIGRATION_DATA_FOLDER_NAME}*"))
+            kept = set(_children(path, f"{PRE_MIGRATION_DATA_FOLDER_NAME}*"))
             self.beside += [machine for machine in machines if machine not in kept and _peers_in(machine)]
         else:
             folders += [_build_machine_folder(machine) for machine in machines]
@@ -156,7 +157,7 @@ class _ScopeBuilder:
         present = [peer for peer in peers if peer not in self.aside and peer not in self.lost]
         for peer in present:  # an old disk may also be inside its successor's directory
             self.aside += filter(
-                _is_peer_directory, (peer / REPLACED_DATA_SUBFOLDER, *sorted(peer.glob(f"*{REPLACED_PEER_SUFFIX}")))
+                _is_peer_directory, (peer / REPLACED_DATA_SUBFOLDER, *_children(peer, f"*{REPLACED_PEER_SUFFIX}"))
             )
         return present
 
@@ -182,11 +183,11 @@ class _ScopeBuilder:
 def _peers_in(path: Path) -> list[Path]:
     """List the peer directories in the folder `path`. Rescued copies are left out: they count only if their own path is
     given."""
-    children = [] if _is_peer_directory(path) else _children(path)
+    inside = [] if _is_peer_directory(path) else _children(path)
     # The name alone is enough, so that an emptied directory is found, and reported as lost.
     return [
         one
-        for one in children
+        for one in inside
         if (_is_peer_directory(one) or _has_peer_name(one)) and not one.name.startswith(RESCUED_PREFIX)
     ]
 
@@ -317,11 +318,11 @@ def is_folder(path: Path) -> bool:
     return os.access(f"{path}/", os.F_OK)
 
 
-def _children(path: Path) -> list[Path]:
+def _children(path: Path, pattern: str = "*") -> list[Path]:
     try:
         # An archive from macOS repeats the names of all its folders in this one, with only their attributes.
-        return sorted(child for child in path.iterdir() if child.name != "__MACOSX")
-    except OSError:
+        return [child for child in children(path, pattern) if child.name != "__MACOSX"]
+    except OSError:  # one folder, such as `lost+found` or a failing disk, must not keep the others from being read
         return []
 
 
@@ -372,7 +373,7 @@ def _build_cluster_folder(path: Path, inside: list[Path]) -> ClusterFolder:
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings
         group_sizes = Counter(name[0] for peer in inside if (name := parse_peer_name(peer.name)))
         # A group's replicas run on different machines. So several in one folder, without settings, were gathered.
-        are_gathered = max(group_sizes.values(), default=0) > 1 and not any(path.glob("*.toml"))
+        are_gathered = max(group_sizes.values(), default=0) > 1 and not _children(path, "*.toml")
         return ClusterFolder(path, whole=are_gathered)
     except OSError as error:
         return ClusterFolder(path, whole=False, unreadable=error.strerror or str(error))

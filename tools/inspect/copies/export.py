@@ -246,7 +246,7 @@ def create_directory_atomically(
                 more = f"; and {len(findings) - 3} more" if len(findings) > 3 else ""
                 raise CannotOpen(f"{path} would be damaged: {'; '.join(findings[:3])}{more}")
             admit(temporary)
-            for lock in temporary.glob("*/lock.mdb"):
+            for lock in temporary.glob("*/lock.mdb"):  # tidy: a lock file that stays does no harm
                 lock.unlink()
             sync_directory(temporary)
             check_path_unused(path)

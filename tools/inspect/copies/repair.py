@@ -168,7 +168,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
 
 def remove_copies_of_killed_repair(new: Path) -> None:
     """Remove the temporary copies of the peer's databases that a repair to `new` has left when it was killed."""
-    for copy in new.absolute().parent.glob(f"{_prefix_of_copies(new)}*"):
+    for copy in new.absolute().parent.glob(f"{_prefix_of_copies(new)}*"):  # tidy: a copy that is missed only stays
         remove_unused_semaphores_below(copy)
         shutil.rmtree(copy, ignore_errors=True)
 

@@ -17,6 +17,7 @@ from shardkv.raftlog.storage import LOG_TABLES, awaits_release_after_rollback, r
 from shardkv.raftlog.types import VotingMode
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.presence import children
 from shardkv.tools.inspect.disk.peer_directory import open_log
 from shardkv.tools.inspect.disk.read_facts import log_shape
 from shardkv.tools.inspect.messages.commit_proof import LogShape
@@ -26,7 +27,7 @@ def _logs_of_group(made: Path) -> dict[Path, LogShape]:
     """Return the logs of the new peer in `made`, and of the other peers of its group beside it."""
     with open_log(made) as peer:
         logs, new = {made: log_shape(peer)}, peer.stamp
-    for path in made.parent.glob(f"server-{new.gid}-*"):
+    for path in children(made.parent, f"server-{new.gid}-*"):
         with suppress(StoreError, CodecError), open_log(path) as peer:  # what cannot be read does not vote
             is_member = peer.stamp.cluster == new.cluster and path.name == peer_name(new.gid, peer.stamp.peer)
             if is_member and peer.stamp.peer != new.peer:
@@ -36,8 +37,8 @@ def _logs_of_group(made: Path) -> dict[Path, LogShape]:
 
 def suspend_stale_voters(made: Path) -> bool:
     """Make the new peer in `made` safe to start with the peers of its group beside it. Return False, and change
-    nothing, if they might then elect no leader at all, or if a running peer would have to wait. Raises `StoreError` and
-    `CodecError`."""
+    nothing, if they might then elect no leader at all, or if a running peer would have to wait. Raises `StoreError`,
+    `CodecError` and `OSError`."""
     logs = _logs_of_group(made)
     committed = [at for log in logs.values() if (at := log.position(log.commit))]
     last_term = max(log.last.term for log in logs.values())

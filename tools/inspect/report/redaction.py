@@ -101,7 +101,8 @@ class TokenRedactor:
         """The ids of all tokens that the clusters have issued, or None if not all their tokens can be recognized."""
         ids: set[str] = set()
         for folder in self._issuers:
-            peers = (peer for peer in folder.glob(f"{PEER_NAME_PREFIX}0-*") if parse_peer_name(peer.name))
+            paths = folder.glob(f"{PEER_NAME_PREFIX}0-*")  # tidy: without any, all that may be a token is hidden
+            peers = (peer for peer in paths if parse_peer_name(peer.name))
             answers = [row["names"] for row in ask_each_or_empty("tokens", peers).values() if row]
             if self._lacks_a_file or not answers:
                 return None
