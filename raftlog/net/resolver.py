@@ -6,6 +6,7 @@ runs in a task of its own, so its answer is kept even if nobody waits for it any
 
 from __future__ import annotations
 
+import encodings.idna  # noqa: F401  # or the first lookup would load it, beside a fork or without a free descriptor
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -72,13 +72,13 @@ def run_with_client[T](
     known = resolve_addresses_and_token(folder, connect)
 
     async def go() -> T:
-        import shardkv
+        from shardkv.client.connecting import connect_without_preload
 
         options: Options = {"deadline_s": deadline or DEFAULT_DEADLINE_S, "cluster": known.cluster}
         if (token := known.token) is not None:
             hide_token(token.text)
             options["token"], options["ca"] = token.text, token.ca or ""
-        async with shardkv.connect(known.contacts, **options) as kv:
+        async with connect_without_preload(known.contacts, options) as kv:
             return await work(kv)
 
     return run_async_or_fail(go, blocks=False)
