@@ -4,7 +4,6 @@ It never reaches these points, each of which needs something else:
 
     form.*                      a group whose peers create their own disks, as with `shardkv serve --new`
     upgrade.*, move.upgrade.*   a cluster at an older level
-    move.withdraw.*             a change that is cancelled just as a shard is installed
     reply                       a client's write of a key, which goes to a shard group
     rewrite.*                   damage to the log of a running peer
     shrink.*, snapshot.drop.*   a disk that is nearly full
