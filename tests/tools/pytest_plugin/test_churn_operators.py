@@ -9,6 +9,7 @@ import trio
 from shardkv.ctrler.cleanup import Cleaner
 from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.leader_loop import LeaderLoop
 from shardkv.ctrler.methods import ControllerMethod
 from shardkv.ctrler.records import Records
 from shardkv.ctrler.service import ControllerService
@@ -77,6 +78,21 @@ def test_it_finds_a_planted_bug(shardkv_sim, monkeypatch, bug, situations, words
     play_only(monkeypatch, *situations)
     monkeypatch.setattr(*bug)
     with pytest.raises(AssertionError, match=words):
+        shardkv_sim(body)
+
+
+def test_it_finds_a_restarted_leader_that_answers_before_it_has_applied_its_log(shardkv_sim, monkeypatch):
+    async def run_as_if_current(loop, run=LeaderLoop.run):
+        loop.state_is_current = True
+        await run(loop)
+
+    async def body(world):
+        await (await start_cluster(world, replicas=1, shards=2)).churn(0)
+
+    episodes = churn._Churn._episodes
+    monkeypatch.setattr(churn._Churn, "_episodes", lambda run: episodes(run)[-1:])
+    monkeypatch.setattr(LeaderLoop, "run", run_as_if_current)
+    with pytest.raises(AssertionError, match="broken a promise"):
         shardkv_sim(body)
 
 

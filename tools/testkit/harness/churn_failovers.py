@@ -233,7 +233,9 @@ class Failovers:
                 await trio.sleep(SEND_S)
                 if fault is Fault.KILLED:
                     await group.kill(leader)
-                    await group.start(leader)
+                    # Without a point, the kill directly follows an answer, which the successor may not have applied.
+                    async with self.meeting_the_next_leader() if situation.point is None else nullcontext():
+                        await group.start(leader)
                 operators.caller.follow(await group.leader())
                 if not situation.is_abandoned:
                     operators.send(change)
@@ -316,6 +318,13 @@ class Failovers:
         self.obstacle = "the controllers did not answer"
 
     # --- faults ------------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def meeting_the_next_leader(self) -> AsyncIterator[None]:
+        """Let reads reach the leader that the block elects before it has applied its log. Slow disks give them time."""
+        async with self._group.slow_disks(), trio.open_nursery() as nursery:
+            nursery.start_soon(self.operators.read_eagerly)
+            yield
 
     @contextmanager
     def _resuming(self, peer: str) -> Iterator[None]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -27,8 +28,8 @@ from shardkv.wire.replies import code_in, decode_reply_array, leader_in
 
 FIRST_TIMEOUT_S = 1.0
 """How long a call first waits for a silent controller. Each timeout doubles it."""
-RETRY_PAUSE_S = 0.3
-"""The pause of a call that finds no leader. It ends early if another call finds one."""
+retry_pause_s = ContextVar("retry_pause_s", default=0.3)
+"""The pause of a task's calls that find no leader. It ends early if another call finds one."""
 _WITHOUT_A_MAJORITY = (ControllerMethod.TOKENS, ControllerMethod.STANDING)
 """A leader answers these reads without asking whether it still leads, so a replaced one may give an old answer. That
 must not be older than its reply to an earlier QUERY, so the call counts as begun with that QUERY."""
@@ -152,7 +153,7 @@ class Caller:
                 controller = named[0]
                 was_redirected = True  # only once, because two controllers can name each other for a moment
                 continue
-            with trio.move_on_after(RETRY_PAUSE_S):
+            with trio.move_on_after(retry_pause_s.get()):
                 await news.wait()
             controller = self.leader if news.is_set() else self._after(controller)
             was_redirected = False

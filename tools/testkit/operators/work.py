@@ -21,7 +21,7 @@ from shardkv.ctrler.methods import ControllerMethod
 from shardkv.errors import NoKey, Refused
 from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.raftlog.net.access import TOKEN_BYTES, Role, Token
-from shardkv.tools.testkit.operators.caller import Call, Caller
+from shardkv.tools.testkit.operators.caller import Call, Caller, retry_pause_s
 from shardkv.tools.testkit.operators.changes import Change, Planner
 from shardkv.tools.testkit.operators.contract import Contract
 from shardkv.tools.testkit.operators.coverage import METHODS_LEFT_OUT
@@ -38,6 +38,7 @@ CANCELLED_SHARE = 0.4
 """The share of the changes that are cancelled soon after they were sent."""
 ANY_CONTROLLER_SHARE = 0.15
 """The share of the calls that first go to a random controller, which may wrongly believe that it leads."""
+EAGER_RETRY_PAUSE_S = 0.015
 
 Errand = Callable[[str, str], Awaitable[object]]
 """A kind of call. It takes the operator's name, and that of the controller to ask first or ""."""
@@ -118,6 +119,16 @@ class Operators:
         async with trio.open_nursery() as nursery:
             for errand, operator in zip(self._deck(*more), cycle(OPERATORS)):
                 nursery.start_soon(errand, operator, first or self._first_controller())
+
+    async def read_eagerly(self) -> None:
+        """Make each kind of read, and repeat it so often that it meets a new leader which has not yet caught up.
+
+        Run this as a task of its own.
+        """
+        retry_pause_s.set(EAGER_RETRY_PAUSE_S)
+        async with trio.open_nursery() as nursery:
+            for read, operator in zip(self._reads, cycle(OPERATORS)):
+                nursery.start_soon(read, operator, "")
 
     async def work(self, mean_pause_s: float, *, repeats: bool = False) -> None:
         """Read, grant and withdraw until cancelled. With `repeats`, also repeat changes that have ended."""
