@@ -6,6 +6,7 @@ still has the version that was read. `shardkv.ctrler.config_store` has the forma
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import NamedTuple
@@ -32,6 +33,7 @@ from shardkv.ctrler.config_store import (
     unpack_past_config,
 )
 from shardkv.errors import Maybe, NoKey, Refused, VersionMismatch
+from shardkv.peer.tokens import TOKENS_MAX
 
 
 class ConfigState(NamedTuple):
@@ -67,6 +69,8 @@ class Records:
         """The ids of the requests whose refusal is being written right now."""
         self.token_turn = trio.StrictFIFOLock()
         """The lock that orders this controller's changes of the tokens."""
+        self.withdrawn_tokens: deque[bytes] = deque(maxlen=TOKENS_MAX)
+        """The verifiers of the last tokens that this controller has withdrawn. They are not stored."""
 
     async def get(self, key: str, *, newest: bool = True) -> tuple[bytes | None, int]:
         """Return a record's value and version, or None and 0. `ConfigStore.get` explains `newest`."""
