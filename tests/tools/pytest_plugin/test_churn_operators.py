@@ -16,13 +16,21 @@ from shardkv.ctrler.service import ControllerService
 from shardkv.raftlog.net.access import TOKEN_BYTES, Role, Token
 from shardkv.testing import start_cluster
 from shardkv.tools.testkit.harness import churn, churn_failovers
-from shardkv.tools.testkit.harness.churn_situations import Away, Cancel, Fault, Point, Situation, draw_situations
+from shardkv.tools.testkit.harness.churn_situations import (
+    Asking,
+    Away,
+    Cancel,
+    Fault,
+    Point,
+    Situation,
+    draw_situations,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual]
 
-HELD_MOVE = Situation(ControllerMethod.MOVE, None, Away.TARGET, Fault.PAUSED, False, Cancel.EARLY, None)
-FROZEN_MOVE = replace(HELD_MOVE, point=Point("move.freeze.done"), cancel=Cancel.NEVER, is_abandoned=True)
-LEAVE = replace(FROZEN_MOVE, method=ControllerMethod.LEAVE, is_abandoned=False)
+HELD_MOVE = Situation(ControllerMethod.MOVE, None, Away.TARGET, Fault.PAUSED, Asking.AGAIN, Cancel.EARLY, None)
+FROZEN_MOVE = replace(HELD_MOVE, point=Point("move.freeze.done"), cancel=Cancel.NEVER, asking=Asking.NOTHING)
+LEAVE = replace(FROZEN_MOVE, method=ControllerMethod.LEAVE, asking=Asking.AGAIN)
 
 
 def play_only(monkeypatch, *situations):
@@ -152,6 +160,7 @@ def test_each_seed_draws_every_fault_and_kind_of_change_and_others_than_the_next
     drawn = [draw_situations(Random(seed), is_short=False) for seed in range(20)]
     for situations in drawn:
         assert {one.fault for one in situations} == set(Fault)
+        assert {one.asking for one in situations} == set(Asking)
         assert {one.away for one in situations} == set(Away)
         assert len({one.method for one in situations}) == 3
     assert len({frozenset(situations) for situations in drawn}) == len(drawn)

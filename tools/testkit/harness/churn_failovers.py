@@ -20,7 +20,7 @@ from shardkv.ctrler.methods import ControllerMethod
 from shardkv.tools.inspect.text.formatting import format_time
 from shardkv.tools.testkit.harness.change_check import ConfigChangeCheck
 from shardkv.tools.testkit.harness.churn_group import ChurnClusterProtocol, ChurnedGroup
-from shardkv.tools.testkit.harness.churn_situations import Away, Cancel, Fault, Point, Situation
+from shardkv.tools.testkit.harness.churn_situations import Asking, Away, Cancel, Fault, Point, Situation
 from shardkv.tools.testkit.harness.fault_log import now_ms
 from shardkv.tools.testkit.operators.caller import Caller, Connections
 from shardkv.tools.testkit.operators.changes import Change, Planner
@@ -212,7 +212,7 @@ class Failovers:
             status = await self.operators.read_status()
             if status["next"] != status["current"]:  # if another client was faster, this change waits behind that one
                 break
-        await self.operators.play_round(changes=not situation.is_abandoned, spared=change)
+        await self.operators.play_round(changes=situation.has_other_changes, spared=change)
         if self._rng.random() < 0.5:
             await self.operators.cancel(change)
 
@@ -222,12 +222,12 @@ class Failovers:
         operators = self.operators
         fault = situation.fault if group.can_spare_a_peer else Fault.KILLED
         self.obstacle = "the controllers did not answer"
-        if situation.is_abandoned:
+        if situation.asking is not Asking.AGAIN:
             operators.hang_up(change)
         group.pause(leader)
         with self._cutting_off(leader) if fault is Fault.CUT_OFF else nullcontext():
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(partial(operators.play_round, changes=not situation.is_abandoned, spared=change))
+                nursery.start_soon(partial(operators.play_round, changes=situation.has_other_changes, spared=change))
                 if situation.cancel is Cancel.IN_THE_FAILOVER:
                     nursery.start_soon(operators.cancel, change)
                 await trio.sleep(SEND_S)
@@ -237,7 +237,7 @@ class Failovers:
                     async with self.meeting_the_next_leader() if situation.point is None else nullcontext():
                         await group.start(leader)
                 operators.caller.follow(await group.leader())
-                if not situation.is_abandoned:
+                if situation.asking is Asking.AGAIN:
                     operators.send(change)
         if fault is not Fault.PAUSED:
             return
@@ -278,7 +278,7 @@ class Failovers:
         elif situation.fault is Fault.KILLED:  # it cannot take over so soon, and the interludes test restarted leaders
             return
         await self._hand_over(former)
-        await self.operators.play_round(changes=not situation.is_abandoned, spared=change)
+        await self.operators.play_round(changes=situation.has_other_changes, spared=change)
 
     async def _release(self, situation: Situation, change: Change, end_absence: Callable[[], Awaitable[None]]) -> None:
         """Bring the missing group back. If the situation says so, kill the leader that can then finish its work."""

@@ -46,6 +46,18 @@ class Away(StrEnum):
     TARGET = "target"
 
 
+class Asking(StrEnum):
+    """What the operators ask for after the first failover. Any request for a change makes a leader finish the running
+    one, and a repeat also makes it clean up, which would hide a leader that does not do so by itself."""
+
+    AGAIN = "again"
+    """They repeat the change until it ends, and send others."""
+    FOR_OTHERS = "for others"
+    """They hang up on the change, and send others that wait behind it."""
+    NOTHING = "nothing"
+    """They hang up, and only read."""
+
+
 class Cancel(StrEnum):
     """The time at which an operator cancels the change."""
 
@@ -67,8 +79,7 @@ class Situation:
     """The point at which the first leader is stopped. With None, the group is away from before the request."""
     away: Away
     fault: Fault
-    is_abandoned: bool
-    """Whether the operators only read after the first failover, so that the later leaders must go on by themselves."""
+    asking: Asking
     cancel: Cancel
     last_point: Point | None
     """The point at which the last leader is killed, when it can finish the change at last."""
@@ -81,6 +92,11 @@ class Situation:
         if self.away is not Away.NEITHER:
             words += f", without its {self.away}"
         return words
+
+    @property
+    def has_other_changes(self) -> bool:
+        """Whether the operators send further changes while this one runs."""
+        return self.asking is not Asking.NOTHING
 
     @property
     def ends_without_its_group(self) -> bool:
@@ -130,7 +146,7 @@ def draw_situations(rng: Random, *, is_short: bool) -> list[Situation]:
     held = len(held_stages)
     methods = _deal(rng, (ControllerMethod.MOVE, ControllerMethod.JOIN, ControllerMethod.LEAVE), count)
     faults = [*_deal(rng, (*Fault, Fault.KILLED), held), *_deal(rng, (*Fault, Fault.PAUSED), count - held)]
-    abandons = _deal(rng, (False, True), count)
+    askings = [*_deal(rng, [*Asking], held), *_deal(rng, (*Asking, Asking.NOTHING), count - held)]
     cancels = _deal(rng, (Cancel.EARLY, Cancel.LATE, Cancel.EARLY, Cancel.NEVER), held)
     last_points = _deal(rng, (*_LAST_POINTS, *[None] * len(_LAST_POINTS)), held)
     situations = []
@@ -143,6 +159,6 @@ def draw_situations(rng: Random, *, is_short: bool) -> list[Situation]:
             cancel = Cancel.IN_THE_FAILOVER
         if point is None:  # the model can judge this cancel best, because no shard can have moved
             cancel = Cancel.EARLY
-        situations.append(Situation(method, point, away, faults.pop(), abandons.pop(), cancel, last_point))
+        situations.append(Situation(method, point, away, faults.pop(), askings.pop(), cancel, last_point))
     rng.shuffle(situations)
     return situations

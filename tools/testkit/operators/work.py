@@ -110,12 +110,17 @@ class Operators:
         """Make each kind of call at once, and return as soon as the last one is answered. They go to the controller
         `first`, or else to the leader.
 
-        With `changes`, also send a new change, repeat an old one, cancel any but `spared`, and report a group's addresses.
+        With `changes`, also send a new change, repeat and cancel any but `spared`, and report a group's addresses.
         Without, nothing reminds a new leader of the work that it has inherited.
         """
         more: list[Errand] = []
         if changes:
-            more = [self._send_one, self._repeat_one, partial(self._cancel_one, spared), self._report_one]
+            more = [
+                self._send_one,
+                partial(self._repeat_one, spared),
+                partial(self._cancel_one, spared),
+                self._report_one,
+            ]
         async with trio.open_nursery() as nursery:
             for errand, operator in zip(self._deck(*more), cycle(OPERATORS)):
                 nursery.start_soon(errand, operator, first or self._first_controller())
@@ -138,7 +143,7 @@ class Operators:
             while True:
                 await trio.sleep(self._rng.expovariate(1 / mean_pause_s))
                 if not deck:
-                    deck.extend(self._deck(self._repeat_one) if repeats else self._deck())
+                    deck.extend(self._deck(partial(self._repeat_one, None)) if repeats else self._deck())
                 await deck.pop()(operator, self._first_controller())
 
         async with trio.open_nursery() as nursery:
@@ -224,8 +229,9 @@ class Operators:
             await self.read_routing(operator)  # by its answer, the leader has usually heard of the change
             await self.cancel(change, operator)
 
-    async def _repeat_one(self, operator: str, first: str) -> None:
-        if ended := [change for change in self.contract.changes.values() if change.outcome or change.cancel]:
+    async def _repeat_one(self, spared: Change | None, operator: str, first: str) -> None:
+        changes = [change for change in self.contract.changes.values() if change is not spared]
+        if ended := [change for change in changes if change.outcome or change.cancel]:
             self.send(self._choose(ended), operator)
 
     async def _cancel_one(self, spared: Change | None, operator: str, first: str) -> None:
