@@ -25,7 +25,7 @@ from shardkv.raftlog.storage import read_group_and_wall_time, read_hard_state, r
 from shardkv.raftlog.types import ZERO_LOG_ID, LogId, VotingMode
 from shardkv.shell import command
 from shardkv.store.engine import CorruptRecord, StoreError
-from shardkv.store.presence import children, is_dir
+from shardkv.store.presence import is_dir
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import PeerStateShardRows, ReadOnlyShardRows, checked_rows
 from shardkv.tools.backup.spool import BackupSortedByShard
@@ -169,12 +169,9 @@ def newer_copy_warnings(
     for path in dict.fromkeys(given):
         yield from map(format_omitted_note, list_cut_entry_files(path))
     searched = [*([folder] if folder else []), *(path.absolute().parent for path in given)]
-    for place in dict.fromkeys(searched):
-        try:
-            children(place)
-        except OSError as error:  # `discover_peers` passes over such a folder without a word
-            yield f"{place} may have a newer copy, but it cannot be listed: {error.strerror}"
     scope = discover_peers(searched)
+    for place, why in scope.unlisted.items():
+        yield f"{place} may have a newer copy, but it cannot be listed: {why}"
     seen = {path.resolve() for path in given}
     for place in (*scope.places, *scope.aside):
         if place.resolve() in seen:

@@ -7,6 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
@@ -33,6 +34,8 @@ from shardkv.user_files import read_toml, without_secrets
 
 MAX_MACHINE_FOLDER_DEPTH = 2
 """How many levels below a given directory to search for folders that each hold one machine's peers."""
+_unlisted_folders: ContextVar[dict[Path, str] | None] = ContextVar("unlisted folders", default=None)
+"""The folders that the running `discover_peers` could not list."""
 
 
 @dataclass(frozen=True)
@@ -74,6 +77,7 @@ class InspectScope:
     * `beside` are subfolders of a cluster's directory that hold more peers, and are not read.
     * `expected` maps missing directories to (peer name, incarnation). It has those that a settings file outside a local
       cluster names, if the peer appears to run on this machine.
+    * `unlisted` are the folders that could not be searched, each with the reason.
     """
 
     places: tuple[Path, ...]
@@ -83,6 +87,7 @@ class InspectScope:
     beside: tuple[Path, ...] = ()
     expected: Mapping[Path, tuple[str, int]] = field(default_factory=dict)
     given: tuple[Path, ...] = ()
+    unlisted: Mapping[Path, str] = field(default_factory=dict)
 
     def fill_dir_in_advice(self, advice: str) -> str:
         """Return `advice` with the placeholder DIR at the end of each command replaced by the given paths. `--dir DIR`
@@ -101,9 +106,11 @@ def discover_peers(paths: Iterable[Path]) -> InspectScope:
     """
     given = tuple(dict.fromkeys(paths))
     search = _ScopeBuilder()
-    for path in given:
-        search.add(path)
-    return search.scope(given)
+    unlisted: dict[Path, str] = {}
+    with _unlisted_folders.set(unlisted):
+        for path in given:
+            search.add(path)
+    return replace(search.scope(given), unlisted=unlisted)
 
 
 @dataclass
@@ -289,8 +296,8 @@ def start_command(place: Path) -> str:
 def replace_disk_command_text(place: Path, name: str) -> str:
     """Return the command, or commands, that give the peer `name` a new disk in the directory `place`, as text for
     advice."""
-    replace = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
-    return replace + (f", then {start_command(place)}" if is_run_by_serve(place) else "")
+    text = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
+    return text + (f", then {start_command(place)}" if is_run_by_serve(place) else "")
 
 
 def _deduplicate(places: list[Path]) -> tuple[Path, ...]:
@@ -322,7 +329,9 @@ def _children(path: Path, pattern: str = "*") -> list[Path]:
     try:
         # An archive from macOS repeats the names of all its folders in this one, with only their attributes.
         return [child for child in children(path, pattern) if child.name != "__MACOSX"]
-    except OSError:  # one folder, such as `lost+found` or a failing disk, must not keep the others from being read
+    except OSError as error:  # one folder, as on a failing disk, must not keep the others from being read
+        if path.name != "lost+found" and (unlisted := _unlisted_folders.get()) is not None:
+            unlisted[path] = error.strerror or str(error)
         return []
 
 
