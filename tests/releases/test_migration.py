@@ -487,6 +487,13 @@ def test_a_result_that_lacks_a_key_is_not_used(cases, monkeypatch):
     assert "the new peers do not have the" in refused(cases / "kvsrv")
 
 
+def test_a_subfolder_that_cannot_be_listed_stops_it_before_the_build(cases, monkeypatch):
+    (inner := cases.resolve() / "kvsrv/logs/inner").mkdir(parents=True)
+    monkeypatch.setattr(migration, "_commit", lambda folder: pytest.fail("it has built the new peers"))
+    with failing_listing(inner):
+        assert "Input/output error" in call("upgrade", "--dir", cases / "kvsrv", code=3)
+
+
 @pytest.fixture
 def taken_out(tmp_path):
     """WORK/old of a run that was killed just before it decided. It has the only original of a peer."""

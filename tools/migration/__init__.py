@@ -183,6 +183,9 @@ def _check_can_migrate(folder: Path, manifest: Manifest | None, directories: lis
         )
     _check_no_peer_listens(folder, manifest)
     _refuse_data_elsewhere(folder, directories)
+    for path in (*directories, folder / LOGS_FOLDER):
+        if not is_symlink(path):
+            descendants(path)  # the commit needs these listings, and would fail only after the whole build
 
 
 def _next_steps(folder: Path, manifest: Manifest) -> Iterator[str]:
