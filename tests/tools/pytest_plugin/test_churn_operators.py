@@ -1,5 +1,6 @@
 """A churn of the controllers finds planted bugs of their recovery, and leaves a test's own data and calls alone."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from random import Random
 
@@ -45,8 +46,8 @@ def remembered_tokens(service, view, read=ControllerService._tokens_reply):
     return vars(service).setdefault("remembered", read(service, view))
 
 
-async def unstored_refusal(records, request, why):
-    pass
+def unstored_refusal(records, request):
+    return nullcontext()
 
 
 async def ignored_cancel(controller, attempt, old, change):
@@ -60,6 +61,12 @@ async def early_deletes(controller, attempt, old, change, move_shards=Controller
     return await move_shards(controller, attempt, old, change)
 
 
+async def cancel_by_the_queue(service, wanted, accept_loss, cancel=ControllerService._cancel):
+    if service._queue.find_waiting(wanted):
+        return await service._cancel_request(wanted)
+    return await cancel(service, wanted, accept_loss)
+
+
 async def lost_tasks(cleaner, tasks):
     pass
 
@@ -68,7 +75,12 @@ async def lost_tasks(cleaner, tasks):
     ("bug", "situations", "words"),
     [
         ((ControllerService, "_tokens_reply", remembered_tokens), [HELD_MOVE], r"a token .*\n.*server-0-\d said"),
-        ((Records, "refuse", unstored_refusal), [HELD_MOVE] * 3, "keeps its outcome"),
+        ((Records, "recording_refusal", unstored_refusal), [HELD_MOVE], "keeps its outcome"),
+        (
+            (ControllerService, "_cancel", cancel_by_the_queue),
+            [replace(FROZEN_MOVE, asking=Asking.FOR_OTHERS, cancel=Cancel.EARLY)],
+            "it will never begin",
+        ),
         ((Controller, "_move_shards", ignored_cancel), [HELD_MOVE], "moves no shard whose move had not begun"),
         ((Controller, "_move_shards", early_deletes), [FROZEN_MOVE], "did not end without another request"),
         (
@@ -77,7 +89,7 @@ async def lost_tasks(cleaner, tasks):
             "the shard is staging at group",
         ),
     ],
-    ids=["tokens", "refusal", "cancel", "deletes", "copy"],
+    ids=["tokens", "refusal", "queue", "cancel", "deletes", "copy"],
 )
 def test_it_finds_a_planted_bug(shardkv_sim, monkeypatch, bug, situations, words):
     async def body(world):

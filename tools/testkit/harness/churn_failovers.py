@@ -264,11 +264,17 @@ class Failovers:
             # A group's report begins a cleanup, which would otherwise come only after two seconds.
             await self.operators.report(plan.target if situation.away is Away.SOURCE else plan.source)
         if situation.cancel is Cancel.EARLY and not change.cancel:
-            await self.operators.cancel(change)
+            await self._cancel_inherited(situation, change)
             await self._hand_over(self._group.other_voter(self.operators.caller.leader))
         if self._cluster._has_virtual_time and situation.ends_without_its_group:  # real peers would take too long
             with trio.move_on_after(GIVE_UP_WAIT_S):
                 await self._wait_for_status(lambda status, num: status["cleaned"] >= num)
+
+    async def _cancel_inherited(self, situation: Situation, change: Change) -> None:
+        if situation.has_other_changes:  # the change then runs, and its repeat waits behind the others
+            self.operators.send(change)
+            await self.operators.read_request(change)
+        await self.operators.cancel(change)
 
     async def _lead_next(self, situation: Situation, change: Change, interlude: Interlude | None, former: str) -> None:
         """Hand the lead to the first leader again, or to the controller that the interlude has harmed."""
@@ -285,7 +291,7 @@ class Failovers:
 
         async def release() -> None:
             if situation.cancel is Cancel.LATE:
-                await self.operators.cancel(change)
+                await self._cancel_inherited(situation, change)
             await end_absence()
             await self._wait_until_clean()
 

@@ -53,7 +53,7 @@ class Asking(StrEnum):
     AGAIN = "again"
     """They repeat the change until it ends, and send others."""
     FOR_OTHERS = "for others"
-    """They hang up on the change, and send others that wait behind it."""
+    """They hang up on the change, and send others that wait behind it. They repeat it only before its cancel."""
     NOTHING = "nothing"
     """They hang up, and only read."""
 

@@ -101,14 +101,19 @@ class Planner:
         self.allowance -= cost
         return True
 
+    def invalid(self, shard: int, config: ShardConfig) -> Change:
+        """Return a move to a group that is no member. That group may be back when the request is repeated, and the
+        refusal must hold even then."""
+        outside = sorted(self._groups().keys() - config.groups.keys())
+        return self.move(shard, self._rng.choice(outside or [MAX_GID]))
+
     def draw(self, config: ShardConfig) -> Change:
         """Draw a change for the configuration `config`, which may be out of date by the change's turn."""
         shard = self._rng.randrange(len(config.shards))
         inside = sorted(self._groups().keys() & config.groups.keys())
         outside = sorted(self._groups().keys() - config.groups.keys())
         if self._rng.random() < INVALID_CHANGE_SHARE:
-            # The group may be back when the request is repeated, and the refusal must hold even then.
-            return self.move(shard, self._rng.choice(outside or [MAX_GID]))
+            return self.invalid(shard, config)
         kind = self._rng.choice(("join", "join", "leave", "move"))
         if outside and (kind == "join" or not config.groups):
             return self.join(self._rng.choice(outside))

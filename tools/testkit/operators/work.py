@@ -36,6 +36,7 @@ RECENT = 3
 """Half of the questions are about one of the last so many changes."""
 CANCELLED_SHARE = 0.4
 """The share of the changes that are cancelled soon after they were sent."""
+ROUNDS_PER_REFUSAL = 5
 ANY_CONTROLLER_SHARE = 0.15
 """The share of the calls that first go to a random controller, which may wrongly believe that it leads."""
 EAGER_RETRY_PAUSE_S = 0.015
@@ -64,6 +65,7 @@ class Operators:
         self._granted: list[str] = []
         """The tokens that nobody has begun to withdraw, the oldest first."""
         self._history_read_to = 0
+        self._rounds_with_changes = 0
         self._reads: Sequence[Errand] = (
             self._read_config,
             self.read_status,
@@ -223,6 +225,9 @@ class Operators:
         return self._rng.choice(changes[-RECENT:] if self._rng.random() < 0.5 else changes)
 
     async def _send_one(self, operator: str, first: str) -> None:
+        self._rounds_with_changes += 1
+        if self._rounds_with_changes % ROUNDS_PER_REFUSAL == 1:  # by chance alone, many seeds would store no refusal
+            self.send(self.planner.invalid(0, self.contract.newest), operator)
         change = self.planner.draw(self.contract.newest)
         self.send(change, operator)
         if self._rng.random() < CANCELLED_SHARE:
