@@ -79,7 +79,7 @@ async def lost_tasks(cleaner, tasks):
         (
             (ControllerService, "_cancel", cancel_by_the_queue),
             [replace(FROZEN_MOVE, asking=Asking.FOR_OTHERS, cancel=Cancel.EARLY)],
-            "it will never begin",
+            "at most once.* the number of the move",
         ),
         ((Controller, "_move_shards", ignored_cancel), [HELD_MOVE], "moves no shard whose move had not begun"),
         ((Controller, "_move_shards", early_deletes), [FROZEN_MOVE], "did not end without another request"),
