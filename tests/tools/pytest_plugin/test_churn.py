@@ -63,7 +63,9 @@ def test_it_reports_what_the_peers_have_gone_through(shardkv_sim, monkeypatch, g
         assert await cluster.churn(gid) == list(expected)
         assert cluster.addresses() == before and not cluster._active_faults()
         assert not any(one.recovering for one in (await cluster._progress(list(before))).values())
-        assert bool(cluster._faults.remarks) == (expected != churn.CHURN_EVENTS)
+        # Which calls have met no failover depends on the seed.
+        remarks = [remark for remark in cluster._faults.remarks if "never in flight" not in remark]
+        assert bool(remarks) == (expected != churn.CHURN_EVENTS)
 
     monkeypatch.setattr(LocalStore, "put", note_put)
     monkeypatch.setattr(Caller, "call", note_call)

@@ -176,3 +176,16 @@ def test_each_seed_draws_every_fault_and_kind_of_change_and_others_than_the_next
         assert {one.away for one in situations} == set(Away)
         assert len({one.method for one in situations}) == 3
     assert len({frozenset(situations) for situations in drawn}) == len(drawn)
+
+
+def test_it_names_the_calls_that_have_met_no_failover(shardkv_sim, monkeypatch):
+    async def body(world):
+        cluster = await start_cluster(world, replicas=1, shards=2)
+        await cluster.churn(0)
+        # Its operators only read after the first request, so no join, leave or cancel was ever sent.
+        assert cluster._faults.remarks[-1].endswith(
+            "never in flight during a failover: join, leave, move, report, cancel"
+        )
+
+    play_only(monkeypatch, FROZEN_MOVE)
+    shardkv_sim(body)
