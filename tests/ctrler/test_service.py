@@ -11,10 +11,11 @@ import trio
 from shardkv.client.api import make_group_client
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY
+from shardkv.ctrler.leader_loop import LeaderLoop
 from shardkv.ctrler.methods import ControllerMethod
 from shardkv.ctrler.routing import describe_configuration
 from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN
-from shardkv.errors import KvError, Maybe, NoKey, Refused
+from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import TOKEN_BYTES, Role, Token
 from shardkv.tools.testkit.sim_cluster.cluster import SimCluster, start_cluster
@@ -305,5 +306,17 @@ def test_a_grant_that_arrives_again_after_its_withdrawal_is_refused() -> None:
             await client.grant("app", first, Role.READ)
         await client.grant("app", second := Token(b"2" * TOKEN_BYTES), Role.READ)
         assert [grant.verifier for grant in await client.tokens()] == [second.verifier]
+
+    simulate(body, seed=1)
+
+
+def test_a_controller_that_has_just_lost_its_lead_gives_no_list_of_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+        follower = min(cluster.addresses(0).keys() - {await cluster.leader(0)})
+        # The flag is cleared by another task, a moment after the role has changed.
+        monkeypatch.setattr(LeaderLoop, "state_is_current", property(lambda _: True, lambda *_: None), raising=False)
+        with pytest.raises(Unavailable):
+            await cluster.controller_client(peer=follower).tokens(deadline_s=0.3)
 
     simulate(body, seed=1)
