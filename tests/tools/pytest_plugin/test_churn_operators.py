@@ -182,10 +182,23 @@ def test_it_names_the_calls_that_have_met_no_failover(shardkv_sim, monkeypatch):
     async def body(world):
         cluster = await start_cluster(world, replicas=1, shards=2)
         await cluster.churn(0)
-        # Its operators only read after the first request, so no join, leave or cancel was ever sent.
+        # Its operators only read after the first request, and have no token to withdraw yet.
         assert cluster._faults.remarks[-1].endswith(
-            "never in flight during a failover: join, leave, move, report, cancel"
+            "never in flight during a failover: join, leave, move, report, cancel, withdraw"
         )
 
     play_only(monkeypatch, FROZEN_MOVE)
     shardkv_sim(body)
+
+
+def test_it_finds_a_new_leader_that_cleans_up_only_after_changes_that_it_remembers(shardkv_sim, monkeypatch):
+    async def tasks_if_remembered(cleaner, num, tasks=Cleaner._tasks_for_change):
+        return await tasks(cleaner, num) if cleaner.configs else set()
+
+    async def body(world):
+        await (await start_cluster(world, replicas=1, shards=2)).churn(0)
+
+    monkeypatch.setattr(Cleaner, "_tasks_for_change", tasks_if_remembered)
+    with pytest.raises(AssertionError, match="the shard is frozen at group") as found:
+        shardkv_sim(body)
+    assert "in episode 1 of" in found.value.__notes__[0]

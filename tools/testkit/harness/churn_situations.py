@@ -94,6 +94,11 @@ class Situation:
         return words
 
     @property
+    def leaves_only_a_cleanup(self) -> bool:
+        """Whether the change is in force when the first leader is stopped."""
+        return self.point in _IN_FORCE
+
+    @property
     def has_other_changes(self) -> bool:
         """Whether the operators send further changes while this one runs."""
         return self.asking is not Asking.NOTHING
@@ -159,6 +164,11 @@ def draw_situations(rng: Random, *, is_short: bool) -> list[Situation]:
             cancel = Cancel.IN_THE_FAILOVER
         if point is None:  # the model can judge this cancel best, because no shard can have moved
             cancel = Cancel.EARLY
-        situations.append(Situation(method, point, away, faults.pop(), askings.pop(), cancel, last_point))
+        asking = askings.pop()
+        fault = faults.pop()
+        if points is _IN_FORCE:  # the old leader's deletes, or a later change, would hide a cleanup that was skipped
+            fault = Fault.KILLED
+            asking = Asking.NOTHING
+        situations.append(Situation(method, point, away, fault, asking, cancel, last_point))
     rng.shuffle(situations)
     return situations
