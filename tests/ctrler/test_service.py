@@ -14,7 +14,7 @@ from shardkv.ctrler.config_store import CURRENT_CONFIG_KEY
 from shardkv.ctrler.leader_loop import LeaderLoop
 from shardkv.ctrler.methods import ControllerMethod
 from shardkv.ctrler.routing import describe_configuration
-from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN
+from shardkv.ctrler.service import MAX_ACTIVE_REQUESTS_PER_TOKEN, ControllerService
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import TOKEN_BYTES, Role, Token
@@ -319,4 +319,22 @@ def test_a_controller_that_has_just_lost_its_lead_gives_no_list_of_tokens(monkey
         with pytest.raises(Unavailable):
             await cluster.controller_client(peer=follower).tokens(deadline_s=0.3)
 
+    simulate(body, seed=1)
+
+
+def test_a_leader_whose_service_has_ended_turns_a_request_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_until_cancelled(service: ControllerService, run: Any = ControllerService.run) -> None:
+        with scope:
+            await run(service)
+        await trio.sleep_forever()
+
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)
+        scope.cancel()  # as when its peer stops, which answers requests for a moment longer
+        await trio.sleep(0.1)
+        with pytest.raises(Unavailable):
+            await cluster.controller_client().status(deadline_s=0.3)
+
+    scope = trio.CancelScope()
+    monkeypatch.setattr(ControllerService, "run", run_until_cancelled)
     simulate(body, seed=1)
