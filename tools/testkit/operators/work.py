@@ -37,9 +37,11 @@ RECENT = 3
 CANCELLED_SHARE = 0.4
 """The share of the changes that are cancelled soon after they were sent."""
 ROUNDS_PER_REFUSAL = 5
+"""One in so many rounds with changes also sends one that the controllers must refuse."""
 ANY_CONTROLLER_SHARE = 0.15
 """The share of the calls that first go to a random controller, which may wrongly believe that it leads."""
 EAGER_RETRY_PAUSE_S = 0.015
+"""The pause between the attempts of `read_eagerly`. It is shorter than a slow disk's commit usually is."""
 
 Errand = Callable[[str, str], Awaitable[object]]
 """A kind of call. It takes the operator's name, and that of the controller to ask first or ""."""
